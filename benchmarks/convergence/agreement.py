@@ -12,8 +12,9 @@ CASES = (
     ("fine_tuning", "late_updates"),
     ("batch_norm", "four_bits"),
     ("policy", "late_updates"),
+    ("pretraining_long", "late_updates"),
 )
-"""Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, and sampling from the model."""
+"""Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, sampling, and a long run."""
 
 
 def pairs_of_runs() -> list[tuple[Run, Run]]:

@@ -9,13 +9,12 @@ from benchmarks.convergence.efficiency import added_memory, fraction_of_bytes, s
 from benchmarks.convergence.loss_ratios import saved_loss_ratios
 from benchmarks.convergence.problems.pretrained import PretrainedLanguage
 from benchmarks.convergence.results import SavedRuns
-from benchmarks.convergence.tasks import ORDINARY, STRESS_TESTS
+from benchmarks.convergence.tasks import LONG, MANY_WORKERS, ORDINARY, STRESS_TESTS
 from benchmarks.support.targets import Target
 
 ALL = tuple(task.name for task in ORDINARY)
-LANGUAGE_MODELS = tuple(task.name for task in ORDINARY if isinstance(task.problem, PretrainedLanguage))
-NON_IID = tuple(task.name for task in ORDINARY if task.is_non_iid)
-IID = tuple(name for name in ALL if name not in NON_IID)
+LANGUAGE_MODELS = tuple(task.name for task in ORDINARY if type(task.problem) is PretrainedLanguage)
+IID = tuple(task.name for task in ORDINARY if not task.is_non_iid)
 Summary = Callable[[Iterable[float]], float]
 
 
@@ -35,6 +34,8 @@ BOUNDS = {
     "three_bits": Bounds(9.5, 0.97, 0.92, 0.97, 1.3),
     "two_bits": Bounds(7, 0.95, 0.88, 0.96, 1.5),
 }
+BOUNDS_AT_SCALE = dict.fromkeys(BOUNDS, (0.95, 0.85, 0.93)) | {"late_updates": (0.90, 0.80, 0.85)}
+"""The bars for the median of the long tasks, for the lowest long task, and for the median with 16 workers."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class Bar:
 
 
 def bars(saved: SavedRuns) -> Iterator[Bar]:
-    """Yield the bars of the default plans, and then the bars of the named specs."""
+    """Yield the bars of the default plans, of the named specs, and for long runs and 16 workers."""
 
     def at_least(bound: float, spec: str, figure: str, of: Summary, tasks: Sequence[str] = ALL) -> Bar:
         return _bar(f"`{spec}`: {figure}", bound, saved_efficiencies(saved, spec), of, tasks)
@@ -80,7 +81,18 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
     yield at_least(0.90, "late_updates", "median efficiency", median)
     yield at_least(0.78, "late_updates", "lowest efficiency with IID data", min, IID)
     yield at_least(0.90, "late_updates", "efficiency on `distilgpt2`", min, ["distilgpt2"])
-    yield at_least(0.80, "late_moments", "lowest efficiency with non-IID data", min, NON_IID)
+    yield _bytes_at_most(4.5, "late_updates")
+    yield from bars_at_scale(saved)
+
+
+def bars_at_scale(saved: SavedRuns) -> Iterator[Bar]:
+    """Yield the bars for long runs and for 16 workers."""
+    long, wide = [task.name for task in LONG], [task.name for task in MANY_WORKERS]
+    for spec, (long_median, long_lowest, wide_median) in BOUNDS_AT_SCALE.items():
+        figures = saved_efficiencies(saved, spec)
+        yield _bar(f"`{spec}`: median efficiency of the long tasks", long_median, figures, median, long)
+        yield _bar(f"`{spec}`: lowest efficiency of a long task", long_lowest, figures, min, long)
+        yield _bar(f"`{spec}`: median efficiency with 16 workers", wide_median, figures, median, wide)
 
 
 def _bytes_at_most(percent: float, spec: str) -> Bar:

@@ -9,7 +9,7 @@ from statistics import fmean, stdev
 from benchmarks.convergence.library.efficiency import steps_for
 from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.results import SavedRuns
-from benchmarks.convergence.tasks import ORDINARY, Task
+from benchmarks.convergence.tasks import WITH_EFFICIENCY, Task
 from benchmarks.convergence.training import Run
 from relaxc.compiler import pipeline
 from relaxc.model.profile.profile import estimated_profile
@@ -25,13 +25,20 @@ SHORTER = (4, 2, 1)
 
 @dataclass(frozen=True)
 class Efficiency:
-    """The efficiency of a spec on a task. `error` is its standard error, or None with one seed."""
+    """The efficiency of a spec on a task.
+
+    Attributes:
+        error: The standard error of `value`, or None with one seed.
+        excess: The spec's held-out loss minus DDP's.
+    """
 
     value: float
     error: float | None
+    excess: float
 
     def __str__(self) -> str:
-        return f"{self.value:.2f}" if self.error is None else f"{self.value:.2f} ± {self.error:.2f}"
+        error = "" if self.error is None else f" ± {self.error:.2f}"
+        return f"{self.value:.2f}{error} ({self.excess:+.3f})"
 
 
 def ddp_runs(task: Task, seed: int) -> list[Run]:
@@ -39,11 +46,10 @@ def ddp_runs(task: Task, seed: int) -> list[Run]:
     return [Run(replace(task, steps=task.steps // divisor), seed=seed) for divisor in SHORTER]
 
 
-def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int, rate_factor: float = 1.0) -> Efficiency:
+def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int) -> Efficiency:
     """Return the efficiency of the mean loss over the first `seeds` seeds. Missing runs are trained.
 
-    The spec trains with `rate_factor` times the learning rate of DDP. The efficiency is 0 if a run diverged, and it can
-    exceed 1.
+    The efficiency is 0 if a run diverged, and it can exceed 1.
 
     Raises ValueError if DDP doesn't gain from more steps.
     """
@@ -52,14 +58,13 @@ def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int, rate_factor:
     if not all(math.inf > short > long for (_, short), (_, long) in pairwise(scale)):
         raise ValueError(f"the loss of DDP on {task.name} doesn't fall with its steps: {scale}. Lower the task's rate")
     # A plan and DDP get the same batches, so their difference varies far less between seeds than their losses do.
-    of_spec = replace(task, rate=task.rate * rate_factor)
-    excesses = [saved.loss(Run(of_spec, spec, seed)) - saved.loss(Run(task, seed=seed)) for seed in range(seeds)]
+    excesses = [saved.loss(Run(task, spec, seed)) - saved.loss(Run(task, seed=seed)) for seed in range(seeds)]
 
     def of_excess(excess: float) -> float:
         return steps_for(scale[-1][1] + excess, scale) / task.steps
 
     error = stdev(map(of_excess, excesses)) / math.sqrt(seeds) if seeds > 1 else None
-    return Efficiency(of_excess(fmean(excesses)), error)
+    return Efficiency(of_excess(fmean(excesses)), error, fmean(excesses))
 
 
 def saved_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
@@ -68,8 +73,8 @@ def saved_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
 
 
 def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
-    """Return the efficiency of a spec on each ordinary task on which it has run, with all its seeds."""
-    seeds = {task: saved_seeds(saved, task, spec) for task in ORDINARY}
+    """Return the efficiency of a spec on each task on which it has run, with all its seeds."""
+    seeds = {task: saved_seeds(saved, task, spec) for task in WITH_EFFICIENCY}
     return {task.name: efficiency(saved, task, spec, count).value for task, count in seeds.items() if count}
 
 

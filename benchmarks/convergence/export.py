@@ -11,10 +11,9 @@ import msgspec
 from benchmarks.convergence.efficiency import saved_efficiencies
 from benchmarks.convergence.library import results, suite
 from benchmarks.convergence.library.efficiency import measurements
-from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.specs import SPECS
-from benchmarks.convergence.tasks import TASKS
+from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.publish import publish
 from relaxc.base.resources import folder
 from relaxc.predict import efficiency
@@ -24,13 +23,14 @@ COMMENT = "# Statistical efficiency: "
 """Begins each line of a spec's comment that gives an efficiency."""
 
 
-def short_runs(saved: SavedRuns) -> list[Measurement]:
+def measurements_of_tasks(saved: SavedRuns) -> list[Measurement]:
     """Return a row for each spec of specs.py and each task of tasks.py on which the spec has run."""
-    return [
-        Measurement(spec, task, WORKERS, "short", TASKS[task].steps, round(value, 2), TASKS[task].is_non_iid)
-        for spec in SPECS
-        for task, value in saved_efficiencies(saved, spec).items()
-    ]
+
+    def row(spec: str, task: Task, value: float) -> Measurement:
+        length = "long" if task.is_long else "short"
+        return Measurement(spec, task.name, task.workers, length, task.steps, round(value, 2), task.is_non_iid)
+
+    return [row(spec, TASKS[name], value) for spec in SPECS for name, value in saved_efficiencies(saved, spec).items()]
 
 
 def with_efficiencies(name: str, text: str) -> str:
@@ -42,7 +42,7 @@ def with_efficiencies(name: str, text: str) -> str:
 
 
 def export() -> None:
-    rows = [*short_runs(SavedRuns(minutes=0)), *measurements(results.saved(suite.all_runs()))]
+    rows = [*measurements_of_tasks(SavedRuns(minutes=0)), *measurements(results.saved(suite.all_runs()))]
     lines = ",\n".join(f"  {json.dumps(msgspec.to_builtins(row))}" for row in rows)
     (folder("specs") / efficiency.FILE).write_text(f"[\n{lines}\n]\n")
     efficiency.shipped.cache_clear()

@@ -1,6 +1,6 @@
 """Tries any specs on the tuning tasks and the stress tests, and prints the figures. It refuses the test tasks.
 
-python -m benchmarks.convergence.trial two_bits "relax with late_updates { ramp = 20 }" --tasks tuning resnet18
+python -m benchmarks.convergence.trial two_bits my_plan.relax --tasks tuning pretraining_long flow_small_16
 """
 
 from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named

@@ -13,7 +13,7 @@ import pytest
 import torch
 from cases import some_of
 
-from benchmarks.convergence import report, results, trial
+from benchmarks.convergence import agreement, report, results, trial
 from benchmarks.convergence.bars import Bar
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.interpreter import KernelInterpreter
@@ -21,7 +21,7 @@ from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import WITHOUT_CURES
-from benchmarks.convergence.tasks import ORDINARY, SMALL, STRESS_TESTS, TASKS
+from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, ORDINARY, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data
 from benchmarks.support.models import CONTEXT
@@ -63,7 +63,6 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
             "three_bits",
             "bf16",
             "late_signs",
-            "late_embeddings",
             "random_k",
             "qsgd",
         ],
@@ -94,7 +93,7 @@ def test_a_plan_starts_after_the_exact_steps() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", "late_updates"])
+@pytest.mark.parametrize("spec", ["four_bits", "compress=4bit,delay=1", "late_updates"])
 def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
     task = replace(POLICY, steps=12)
     simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)).loss for on_workers in (False, True))
@@ -107,6 +106,31 @@ def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
 def test_each_small_task_learns(name: str) -> None:
     task = replace(TASKS[name], rate=TASKS[name].rate / 8)
     assert train(Run(replace(task, steps=8))).loss < train(Run(replace(task, steps=0))).loss
+
+
+@pytest.mark.parametrize("group", [LONG, FEW_WORKERS, MANY_WORKERS], ids=["long", "2 workers", "16 workers"])
+def test_each_axis_has_two_test_tasks_and_an_untied_vocabulary(group: tuple[Task, ...]) -> None:
+    (untied,) = (task.problem.model() for task in group if task.name.startswith("vocabulary"))
+    assert sorted(task.is_test for task in group) == [False, False, True, True]
+    assert untied.head.weight is not untied.embedding.weight
+
+
+def test_a_task_trains_with_its_own_number_of_workers(tmp_path: Path) -> None:
+    saved, task = SavedRuns(tmp_path / "results.jsonl"), replace(POLICY, steps=EXACT_STEPS + 2)
+    assert len({saved.loss(Run(replace(task, workers=workers))) for workers in (2, 4, 16)}) == 3
+
+
+def test_a_long_run_saves_the_curve_of_its_training_loss(tmp_path: Path) -> None:
+    run = Run(replace(POLICY, steps=results.CURVE_POINTS, is_long=True))
+    SavedRuns(tmp_path / "results.jsonl").loss(run)
+    assert SavedRuns(tmp_path / "results.jsonl").curve(run) == pytest.approx(train(run).batch_losses, abs=1e-4)
+
+
+def test_the_long_run_on_real_workers_agrees_with_the_interpreter() -> None:
+    saved = SavedRuns(minutes=0)
+    ((simulated, real),) = (pair for pair in agreement.pairs_of_runs() if pair[0].task.is_long)
+    assert real.spec == "late_updates" and real.task.recipe.clip
+    assert saved.loss(real) == pytest.approx(saved.loss(simulated), abs=0.01)
 
 
 def test_one_host_alone_is_plain_training_on_the_batches_of_the_first_worker() -> None:
@@ -181,18 +205,18 @@ def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path)
     specs = {spec: spec for spec in ("four_bits", "late_updates", "bf16")}
     lines = report.efficiency_table(saved, tasks, specs).splitlines()
     assert lines[0] == "| task | `four_bits` | `late_updates` |"
-    assert {"| `masked` (test) | 0.80 |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
+    assert {"| `masked` (test) | 0.80 (+0.223) |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
 
 
 def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
     for task in ORDINARY:
         efficiency(saved, task, "four_bits", seeds=1)
-    efficiency(saved, TASKS["text_sites"], "late_moments", seeds=1)
+    efficiency(saved, TASKS["flow_small_16"], "late_updates", seeds=1)
     lines = report.bar_table(saved).splitlines()
     assert "| `four_bits`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
     assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
-    assert lines[-1].startswith("| `late_moments`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
+    assert lines[-1].startswith("| `late_updates`") and lines[-1].endswith("**missed**, without 3 of its tasks |")
     assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +21,7 @@ from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.predict.efficiency import Measurement, measured, shipped
+from relaxc.predict.efficiency import Measurement, all_measured, measured, shipped
 
 RUN = "run `make bench-library` and commit what it writes"
 EXPORT = "run `python -m benchmarks.convergence.export` and commit what it writes"
@@ -36,20 +37,23 @@ def test_each_spec_has_a_result_for_its_current_program(outcomes: dict[Run, Outc
 
 
 def test_the_shipped_table_has_the_saved_results(outcomes: dict[Run, Outcome]) -> None:
-    short = export.short_runs(SavedRuns(minutes=0))
-    assert list(shipped()[: len(short)]) == short, EXPORT
+    main = export.measurements_of_tasks(SavedRuns(minutes=0))
+    assert list(shipped()[: len(main)]) == main, EXPORT
     expected = [(run.spec, run.task, run.steps, efficiency(run, outcomes)) for run in measured_comparisons(outcomes)]
-    assert [(row.spec, row.task, row.steps, row.efficiency) for row in shipped()[len(short) :]] == expected, EXPORT
+    assert [(row.spec, row.task, row.steps, row.efficiency) for row in shipped()[len(main) :]] == expected, EXPORT
 
 
-def test_each_recommended_spec_has_an_efficiency_on_many_tasks() -> None:
-    assert all(measured(spec).basis.tasks > 10 for spec in (*DEFAULT, *RECOMMENDED)), "run `make bench-convergence`"
+@pytest.mark.parametrize("spec", [*DEFAULT, *RECOMMENDED])
+def test_each_recommended_spec_has_run_on_many_tasks_in_long_runs_and_with_2_and_16_workers(spec: str) -> None:
+    tasks = Counter((row.workers, row.suite) for row in shipped() if row.spec == spec)
+    assert measured(spec).basis.tasks > 10, "run `make bench-convergence`"
+    assert [tasks[4, "long"], tasks[2, "short"], tasks[16, "short"]] == [4, 4, 4], "run `make bench-convergence`"
 
 
 def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
     texts = {path.stem: path.read_text() for path in folder("specs").glob("*.relax")}
     assert [name for name, text in texts.items() if export.with_efficiencies(name, text) != text] == [], EXPORT
-    assert f"{measured('two_bits').with_basis}.\n" in texts["two_bits"] and export.COMMENT not in texts["choco"]
+    assert f"{all_measured('two_bits')[0].with_basis}.\n" in texts["two_bits"] and export.COMMENT not in texts["choco"]
 
 
 @pytest.mark.parametrize("name", suite.library())

@@ -7,7 +7,7 @@ from itertools import pairwise
 from benchmarks.convergence.library.results import spec_of
 from benchmarks.convergence.library.suite import comparisons, scale_of
 from benchmarks.convergence.library.tasks import profile_of
-from benchmarks.convergence.library.training import ACCUMULATION, ALONE, STEPS, Outcome, Run
+from benchmarks.convergence.library.training import ACCUMULATION, ALONE, Outcome, Run
 from relaxc.compiler.pipeline import manifest_of, read_spec
 from relaxc.model.profile.profile import parameters_of
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
@@ -15,7 +15,7 @@ from relaxc.predict.efficiency import Measurement
 from relaxc.predict.simulator.forecast import Forecast
 
 Outcomes = Mapping[Run, Outcome]
-CHANGES = ("data", "seed", "rate_factor", "optimizer", "batch_factor")
+CHANGES = ("rate_factor", "optimizer", "batch_factor")
 """The fields of `Run` that change the settings of a task."""
 
 
@@ -33,7 +33,7 @@ def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
 def efficiency(run: Run, outcomes: Outcomes) -> float:
     """Return the efficiency of a run, which is at most 1, or 0 if it diverged.
 
-    DDP with IID data and its best learning rate is the scale for non-IID data and for other rates, too.
+    DDP with its best learning rate is the scale for other rates, too.
     """
     loss = outcomes[run].loss
     scale = sorted((each.steps, outcomes[each].loss) for each in scale_of(run))
@@ -70,7 +70,7 @@ def measurements(outcomes: Outcomes) -> list[Measurement]:
             run.spec,
             run.task,
             run.workers,
-            "long" if run.steps > STEPS else "medium",
+            "library",
             run.steps,
             efficiency(run, outcomes),
             changes={name: getattr(run, name) for name in CHANGES if getattr(run, name) != getattr(Run, name)},

@@ -1,20 +1,14 @@
 """The runs of the library benchmark."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from operator import attrgetter
-from typing import Any
 
 from benchmarks.convergence.library.tasks import TASKS
 from benchmarks.convergence.library.training import ACCUMULATION, ALONE, DDP, STEPS, Run
 from relaxc.base.resources import folder
 
-LATE = ("late_updates", "late_signs")
-"""The recommended specs with local steps."""
-SUGGESTED = (DDP, "four_bits", *LATE)
-"""The specs that run under many conditions."""
-NOT_IN_SUITE = ("three_bits", "two_bits", "late_moments", "low_rank")
+NOT_IN_SUITE = ("three_bits", "two_bits", "low_rank")
 """The specs of the library that only the main benchmark of benchmarks/convergence measures."""
 
 DELAY = "relax gradients { delay = 1 }"
@@ -37,18 +31,6 @@ def clause_lines(codec: str) -> list[str]:
 
 
 LONG = 4 * STEPS
-SEEDS = (1, 2)
-"""The seeds beside 0. A seed chooses the first weights and the batches."""
-OTHER_OPTIMIZERS = ({"optimizer": "muon"}, {"optimizer": "sgd"})
-TWICE_THE_RATE = {"rate_factor": 2.0}
-LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 4.0}
-"""With a large batch and few steps, DDP is best at four times the task's rate."""
-MANY_WORKERS = {"workers": 16, "rate_factor": 2.0}
-"""With many workers, DDP is better at twice the task's rate."""
-ON_HOSTS = Run("late_updates", per_host=8, **MANY_WORKERS)
-"""Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
-TOO_FAST = Run("late_updates", "gpt2", **TWICE_THE_RATE)
-"""DDP itself learns badly at this rate. So the run doesn't compare plans, and specs/efficiency.json doesn't list it."""
 LATE_OUTER_STEP = Run("relax updates { delay = 8 }")
 """Shows that the default outer momentum is safe with a delay of half a period."""
 ACCUMULATED = Run(ACCUMULATION, steps=STEPS // 4, batch_factor=4, rate_factor=2.0)
@@ -84,16 +66,14 @@ def scales() -> list[Run]:
     # The short runs of `gpt2` have too short a warm-up for the task's rate.
     runs = [replace(run, rate_factor=0.5) if run.task == "gpt2" and run.steps < STEPS else run for run in runs]
     runs += [Run(DDP, steps=steps) for steps in (2 * STEPS, LONG)]
-    conditions = (*OTHER_OPTIMIZERS, *({"seed": seed} for seed in SEEDS), LARGE_BATCH, MANY_WORKERS)
-    whole = [Run(DDP, **condition) for condition in conditions]
-    return runs + [replace(run, steps=run.steps // part) for run in whole for part in (2, 1)]
+    return runs + [Run(DDP, steps=steps, optimizer="muon") for steps in (STEPS // 2, STEPS)]
 
 
 def scale_of(run: Run) -> list[Run]:
     """Return the runs of DDP that a run is compared with. They have up to twice its steps."""
     if run.spec == ACCUMULATION:
-        run = replace(run, steps=run.steps * run.batch_factor, batch_factor=1)
-    setting = attrgetter("task", "workers", "seed", "optimizer", "batch_factor")
+        run = replace(run, steps=run.steps * run.batch_factor)
+    setting = attrgetter("task", "optimizer")
     return [each for each in scales() if setting(each) == setting(run) and each.steps <= 2 * run.steps]
 
 
@@ -104,27 +84,12 @@ def required() -> list[Run]:
 
 def comparisons() -> list[Run]:
     """The runs whose efficiencies go into specs/efficiency.json, the most important run first."""
-
-    def under(specs: Sequence[str], *conditions: Mapping[str, Any]) -> list[Run]:
-        return [Run(spec, **condition) for condition in conditions for spec in specs]
-
-    tasks = [{"task": task} for task in TASKS]
-    runs = [
-        *required(),
-        ACCUMULATED,
-        *under((ALONE, *SUGGESTED, *STATEMENTS), *tasks),
-        *under(LATE, *OTHER_OPTIMIZERS, LARGE_BATCH),
-        *under((ALONE, *SUGGESTED), {"data": "divided"}),
-        *under((DDP, "late_updates"), *({"task": task} | TWICE_THE_RATE for task in TASKS)),
-        *under(LATE, TWICE_THE_RATE),
-        *under(SUGGESTED[1:], *({"seed": seed} for seed in SEEDS)),
-        *under((ALONE, "diloco", UPDATES), {"steps": LONG}),
-        *under((ALONE, *SUGGESTED[1:]), MANY_WORKERS),
-    ]
-    return [run for run in dict.fromkeys(runs) if run != TOO_FAST]
+    on_all_tasks = (Run(spec, task) for task in TASKS for spec in (ALONE, DDP, *STATEMENTS))
+    longer = (Run(spec, steps=LONG) for spec in (ALONE, "diloco", UPDATES))
+    return list(dict.fromkeys([*required(), ACCUMULATED, *on_all_tasks, *longer]))
 
 
 def all_runs() -> list[Run]:
     """All runs in the order in which they are trained. Each comparison follows its scale."""
-    runs = (*comparisons(), ON_HOSTS, TOO_FAST, LATE_OUTER_STEP, *map(Run, clause_lines(MEASURED_CODEC)))
+    runs = (*comparisons(), LATE_OUTER_STEP, *map(Run, clause_lines(MEASURED_CODEC)))
     return list(dict.fromkeys(each for run in runs for each in (*scale_of(run), run)))

@@ -13,7 +13,6 @@ from benchmarks.convergence.library.rows import row_of
 from benchmarks.convergence.library.suite import UPDATES
 from benchmarks.convergence.library.targets import CLEARLY_BETTER
 from benchmarks.convergence.library.targets import targets as targets_in
-from benchmarks.convergence.library.tasks import TASKS
 from benchmarks.convergence.library.training import ACCUMULATION, Run
 from benchmarks.support import plots
 from benchmarks.support.results import Results
@@ -24,17 +23,6 @@ from relaxc.predict.efficiency import ALONE, DDP, Measurement, measured, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 TASK_COLUMNS = {"GPT": {}, "GPT-2": {"task": "gpt2"}, "CNN": {"task": "cnn"}}
-CONDITIONS = {
-    "seed 1": {"seed": 1},
-    "seed 2": {"seed": 2},
-    "twice the rate": {"rate_factor": 2},
-    "Muon": {"optimizer": "muon"},
-    "SGD": {"optimizer": "sgd"},
-    "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 4},
-    "non-IID data": {"data": "divided"},
-    "16 workers": suite.MANY_WORKERS,
-}
-"""The changes to the task `gpt`."""
 
 
 def efficiency(spec: str, **condition: object) -> str:
@@ -55,33 +43,12 @@ def accumulation() -> str:
     )
 
 
-def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
-    """Return a table of efficiencies. A column without a measurement is left out."""
-    shown = {name: each for name, each in columns.items() if any(efficiency(spec, **each) for spec in specs)}
-    rows = [
-        [
-            "one worker alone" if spec == ALONE else f"`{spec}`",
-            percent(spec),
-            *(efficiency(spec, **condition) for condition in shown.values()),
-        ]
-        for spec in specs
-    ]
-    return table(["spec", "bytes", *shown], rows)
-
-
-def suggested() -> str:
-    specs = [*suite.SUGGESTED, ALONE]
-    return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
-
-
 def statements() -> str:
-    return under(TASK_COLUMNS, suite.STATEMENTS)
-
-
-def progress() -> str:
-    done, planned = sum(row.task in TASKS for row in shipped()), len(suite.comparisons())
-    note = f" Only {done} of {planned} planned runs are measured."
-    return note if done < planned else ""
+    rows = (
+        [f"`{spec}`", percent(spec), *(efficiency(spec, **task) for task in TASK_COLUMNS.values())]
+        for spec in suite.STATEMENTS
+    )
+    return table(["spec", "bytes", *TASK_COLUMNS], rows)
 
 
 def library_measurements() -> dict[str, Measurement]:
@@ -110,15 +77,8 @@ def library() -> str:
 
 
 def scale() -> str:
-    header = ["task", "workers", "optimizer", "batch_factor", "rate_factor", "seed", "steps", "loss"]
-    return table(header, sorted([row[name] for name in header] for row in RESULTS.rows(spec=DDP, data="equal")))
-
-
-def efficiency_of_run(name: str) -> float | None:
-    """Return the efficiency of a run of suite.py that specs/efficiency.json doesn't list, if it has been measured."""
-    run = getattr(suite, name)
-    outcomes = results.saved([*suite.scale_of(run), run])
-    return efficiency_in(run, outcomes) if run in outcomes else None
+    header = ["task", "optimizer", "rate_factor", "steps", "loss"]
+    return table(header, sorted([row[name] for name in header] for row in RESULTS.rows(spec=DDP)))
 
 
 def clauses() -> str:
@@ -133,23 +93,6 @@ def runs_of_clauses() -> str:
     outcomes = results.saved([*suite.scale_of(Run(DDP)), *runs])
     rows = [(f"`{run.spec}`", f"{efficiency_in(run, outcomes):.2f}") for run in runs if run in outcomes]
     return table(["clauses", "efficiency"], [("one worker alone", efficiency(ALONE)), *rows])
-
-
-def hosts() -> str:
-    if (value := efficiency_of_run("ON_HOSTS")) is None:
-        return "This has not been measured yet."
-    return f"On 2 hosts with 8 processes each, the efficiency of `late_updates` on `gpt` is {value:.2f}."
-
-
-def rates() -> str:
-    def line(task: str) -> list[str]:
-        twice = efficiency("late_updates", task=task, rate_factor=2)
-        if task == "gpt2" and (value := efficiency_of_run("TOO_FAST")) is not None:
-            twice = f"{value:.2f}"
-        return [f"`{task}`", efficiency("late_updates", task=task), efficiency(DDP, task=task, rate_factor=2), twice]
-
-    header = ["task", "`late_updates` at the task's rate", "DDP at twice the rate", "`late_updates` at twice the rate"]
-    return table(header, map(line, TASKS))
 
 
 def examples(methods: dict[str, str]) -> str:
@@ -186,7 +129,6 @@ FAMILIES = {
         "late_signs": "every 4 steps",
         "local_sgd": "every 8 steps",
         UPDATES: "every 16 steps (DiLoCo)",
-        "late_rounds": "every 16 steps, with a delay of 8 steps",
     },
     "fewer_peers": {
         "dpsgd": "D-PSGD on a ring",
@@ -200,10 +142,8 @@ LABELS = {
     DDP: ("DDP", 0, 9),
     "bf16": ("bf16", 0, 9),
     "four_bits": ("four_bits", -30, 0),
-    "late_gradients": ("late_gradients", 0, 9),
     "late_updates": ("late_updates", -28, 8),
     "late_signs": ("late_signs", -10, 10),
-    "late_rounds": ("late_rounds", -34, 0),
 }
 """The label of each suggested spec in the plot, and its distance from the marker in points."""
 NAMED = ("powersgd", "local_sgd", "diloco", "streaming_diloco", "sparseloco", "dpsgd", "qsgd", "delayed_sgd")
@@ -241,23 +181,18 @@ def efficiency_against_bytes(figure: Figure) -> None:
 
 def targets() -> Iterator[Target]:
     yield from targets_in(shipped())
-    if (on_hosts := efficiency_of_run("ON_HOSTS")) is not None:
-        yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, on_hosts)
-    least = CLEARLY_BETTER * row_of(ALONE).efficiency
-    yield Target("`relax updates { delay = 8 }`: efficiency on `gpt`", least, efficiency_of_run("LATE_OUTER_STEP"))
+    run = suite.LATE_OUTER_STEP
+    found = efficiency_in(run, results.saved([*suite.scale_of(run), run]))
+    yield Target(f"`{run.spec}`: efficiency on `gpt`", CLEARLY_BETTER * row_of(ALONE).efficiency, found)
 
 
 TEXTS = {
     "accumulation": accumulation,
-    "suggested": suggested,
     "statements": statements,
     "library": library,
     "scale": scale,
-    "progress": lambda: progress().strip() or "All planned runs are measured.",
     "clauses": clauses,
     "runs_of_clauses": runs_of_clauses,
-    "hosts": hosts,
-    "rates": rates,
     "outer_momentum": outer_momentum,
     **{family: partial(examples, methods) for family, methods in FAMILIES.items()},
 }

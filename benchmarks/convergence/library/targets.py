@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Sequence
 
 from benchmarks.convergence.library.rows import row_of
-from benchmarks.convergence.library.suite import DELAY, FOUR_BITS, LONG, MANY_WORKERS, SHORT_FORMS, UPDATES
+from benchmarks.convergence.library.suite import DELAY, FOUR_BITS, LONG, SHORT_FORMS, UPDATES
 from benchmarks.convergence.library.tasks import TASKS
-from benchmarks.convergence.library.training import ALONE, DDP
+from benchmarks.convergence.library.training import ALONE
 from benchmarks.support.targets import Target
 from relaxc.predict.efficiency import Measurement
 
@@ -28,17 +28,13 @@ def targets(table: Sequence[Measurement]) -> Iterator[Target]:
 
     for spec in SHORT_FORMS:
         yield from at_least(1, spec, ALONE)
+    yield from at_least(0.95, "four_bits")
     yield from at_least(0.85, DELAY)
     yield from at_least(1, UPDATES, "diloco", steps=LONG)
     for task in TASKS:
-        for spec, goal in {"four_bits": 0.95, FOUR_BITS: 0.97, DELAY: 0.75}.items():
+        for spec, goal in {FOUR_BITS: 0.97, DELAY: 0.75}.items():
             yield from at_least(goal, spec, task=task)
         yield from at_least(CLEARLY_BETTER, UPDATES, ALONE, task=task)
-        if (ddp := row_of(DDP, table, task=task, rate_factor=2)) and ddp.efficiency >= 0.95:
-            yield from at_least(0.80, "late_updates", task=task, rate_factor=2)
     for spec, (fraction, goal) in FRONTIER.items():
         yield Target(f"`{spec}`: percent of DDP's bytes", 100 * fraction, 100 * row_of(spec, table).bytes, at_most=True)
         yield from at_least(goal, spec)
-    for optimizer in ("muon", "sgd"):
-        yield from at_least(0.80, "late_updates", optimizer=optimizer)
-    yield from at_least(0.75, "late_updates", **MANY_WORKERS)

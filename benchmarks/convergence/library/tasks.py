@@ -31,8 +31,8 @@ def muon(model: nn.Module) -> list[torch.optim.Optimizer]:
     return [adamw(others), torch.optim.Muon(hidden.values(), weight_decay=0.1)]
 
 
-OTHER_RATES = {"muon": 0.02, "sgd": 0.6}
-"""The best learning rates of DDP on `gpt` with other optimizers. The AdamW beside Muon keeps the task's rate."""
+OTHER_RATES = {"muon": 0.02}
+"""The best learning rate of DDP on `gpt` with another optimizer. The AdamW beside Muon keeps the task's rate."""
 
 
 @dataclass(frozen=True)

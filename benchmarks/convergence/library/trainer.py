@@ -7,7 +7,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.convergence.library.rows import STEPS, TASK
-from benchmarks.convergence.library.tasks import OTHER_RATES, TASKS, Task, muon, schedule, sgd
+from benchmarks.convergence.library.tasks import OTHER_RATES, TASKS, Task, muon, schedule
 
 EVALUATION_BATCHES = 8
 
@@ -18,27 +18,23 @@ class Run:
 
     Attributes:
         spec: A name of the library, the text of a spec, or ALONE for one worker.
-        data: "equal" for IID data, or "divided" for non-IID data, of which each worker has its own part.
         network: An emulated link, or empty for loopback.
         rate: If not 0, the spec updates the weights itself, and gets plain SGD with this highest learning rate.
         rate_factor: Multiplies all learning rates.
-        optimizer: "muon" or "sgd" in place of the task's optimizer, or empty.
+        optimizer: "muon" in place of the task's optimizer, or empty.
         batch_factor: Multiplies the batch of a worker.
-        per_host: So many processes count as one host.
     """
 
     spec: str
     task: str = TASK
     steps: int = STEPS
     workers: int = 4
-    data: str = "equal"
     network: str = ""
     seed: int = 0
     rate: float = 0.0
     rate_factor: float = 1.0
     optimizer: str = ""
     batch_factor: int = 1
-    per_host: int = 1
 
 
 class Trainer:
@@ -54,7 +50,7 @@ class Trainer:
 
     def _make_optimizers(self) -> list[torch.optim.Optimizer]:
         if self.run.optimizer:
-            return muon(self.model) if self.run.optimizer == "muon" else [sgd(self.model)]
+            return muon(self.model)
         return [torch.optim.SGD(self.parameters) if self.run.rate else self.task.optimizer(self.model)]
 
     @property
@@ -69,11 +65,8 @@ class Trainer:
     def samples(self, step: int) -> torch.Tensor:
         """The rows of this worker's batch. They are the same for all specs, which makes comparisons less noisy."""
         rank, count = dist.get_rank(), len(self.data.training[0])
-        low, high = (0, count)
-        if self.run.data == "divided":
-            low, high = rank * count // self.run.workers, (rank + 1) * count // self.run.workers
         generator = torch.Generator().manual_seed((self.run.seed * 100 + rank) * 100_000 + step)
-        return torch.randint(low, high, (self.task.batch * self.run.batch_factor,), generator=generator)
+        return torch.randint(count, (self.task.batch * self.run.batch_factor,), generator=generator)
 
     def step(self, step: int) -> None:
         for optimizer in self.optimizers:
@@ -81,7 +74,7 @@ class Trainer:
                 group["lr"] = self._highest_rate(optimizer) * schedule(step, self.run.steps)
         rows = self.samples(step)
         self.module(*(tensor[rows] for tensor in self.data.training)).backward()
-        if self.task.clips and self.run.optimizer != "sgd":
+        if self.task.clips:
             nn.utils.clip_grad_norm_(self.parameters, 1.0, foreach=True)
         for optimizer in self.optimizers:
             optimizer.step()

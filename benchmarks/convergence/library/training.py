@@ -35,7 +35,7 @@ def train(run: Run, spec: str) -> Outcome:
 
 
 def _train(trainer: Trainer, plan: "relaxc.Plan") -> Outcome:
-    os.environ["RELAXC_HOST"] = f"host{dist.get_rank() // trainer.run.per_host}"
+    os.environ["RELAXC_HOST"] = f"host{dist.get_rank()}"
     relaxed = plan.attach(trainer.model, trainer.optimizers)
     for step in range(trainer.run.steps):
         trainer.step(step)

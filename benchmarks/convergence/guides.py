@@ -1,0 +1,158 @@
+"""The texts and the plot with which the README and the guides describe the cost of the recommended plans."""
+
+from collections.abc import Sequence
+from statistics import median
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from benchmarks.convergence.bars import bars_at_scale
+from benchmarks.convergence.efficiency import added_memory, fraction_of_bytes
+from benchmarks.convergence.loss_ratios import saved_loss_ratios
+from benchmarks.convergence.results import CURVE_POINTS, SavedRuns
+from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
+from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, ORDINARY, REAL, SMALL, TASKS, Task
+from benchmarks.convergence.training import Run
+from benchmarks.support import plots
+from benchmarks.support.tables import table
+from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, describe_bases, shipped, summarize
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
+
+COARSEST = DEFAULT[-1]
+COLUMNS = {
+    "short runs": ORDINARY,
+    "long runs": LONG,
+    "2 workers": FEW_WORKERS,
+    "16 workers": MANY_WORKERS,
+    "non-IID data": tuple(task for task in SMALL if task.is_non_iid),
+}
+"""The tasks behind each column of efficiencies."""
+PLOTTED_TASK = TASKS["vocabulary_long"]
+
+
+def _efficiency(spec: str, tasks: Sequence[Task]) -> Efficiency:
+    """Return the efficiency of a spec on several tasks, from the table that relaxc ships."""
+    names = {task.name for task in tasks}
+    found = summarize([row for row in shipped() if row.spec == spec and row.task in names])
+    assert found is not None, f"{spec} has not run on {sorted(names)}"
+    return found
+
+
+def _on_task(spec: str, task: Task) -> float | None:
+    return next((row.efficiency for row in shipped() if (row.spec, row.task) == (spec, task.name)), None)
+
+
+def _name(spec: str) -> str:
+    return "one host alone" if spec == ALONE else f"`{spec}`"
+
+
+def _percent(spec: str) -> str:
+    return f"{100 * fraction_of_bytes(spec):.2g}&nbsp;%"
+
+
+def _bases(specs: Sequence[str], column: str) -> str:
+    return describe_bases({_name(spec): _efficiency(spec, COLUMNS[column]) for spec in specs})
+
+
+def choices() -> str:
+    """Return the README's table of the spec for each situation, with its bytes and its additional steps."""
+    situations = {COARSEST: "always try it first", **RECOMMENDED}
+    columns = ("short runs", "long runs", "16 workers")
+
+    def extra_steps(spec: str, column: str) -> str:
+        found = _efficiency(spec, COLUMNS[column])
+        return f"+{100 / found.median - 100:.0f}&nbsp;% (+{100 / found.low - 100:.0f}&nbsp;%)"
+
+    def row(spec: str) -> list[str]:
+        name = "the default" if spec == COARSEST else f"`--spec {spec}`"
+        return [name, situations[spec], _percent(spec), *(extra_steps(spec, column) for column in columns)]
+
+    header = ["spec", "when to take it", "bytes", *(f"steps, {column}" for column in columns)]
+    bases = "\n".join(f"- {column.capitalize()}: {_bases(list(situations), column)}." for column in columns)
+    return f"""{table(header, map(row, situations))}
+
+The bytes are relative to DDP's, for GPT-2 in f32. The default's row has its coarsest plan, `{COARSEST}`.
+The steps are the additional steps to DDP's validation loss: the median of our tasks, and in brackets the worst task.
+
+{bases}{_missed_bars()}"""
+
+
+def _missed_bars() -> str:
+    """Return a paragraph with the missed targets for long runs and 16 workers, or "" if none is missed."""
+    missed = [bar.target for bar in bars_at_scale(SavedRuns(minutes=0)) if not bar.target.reached]
+    figures = "; ".join(f"{each.name} of {each.measured:.2f} instead of {each.bound:.2f}" for each in missed)
+    return f"\n\nThese figures miss our targets. {figures}." if missed else ""
+
+
+def plans() -> str:
+    """Return the table of the efficiencies and the memory of the default plans and the recommended specs."""
+    specs = (*DEFAULT, *RECOMMENDED, ALONE)
+
+    def row(spec: str) -> list[str]:
+        efficiencies = (str(_efficiency(spec, tasks)).replace(" to ", "&nbsp;to&nbsp;") for tasks in COLUMNS.values())
+        return [_name(spec), _percent(spec), *efficiencies, "" if spec == ALONE else f"{added_memory(spec):.1f}"]
+
+    bases = "\n".join(f"- {column[0].upper()}{column[1:]}: {_bases(specs, column)}." for column in COLUMNS)
+    per_slice = max(
+        bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for spec in DEFAULT
+    )
+    return f"""{table(["plan", "bytes", *COLUMNS, "memory"], map(row, specs))}
+
+The bytes are relative to DDP's, for GPT-2. Each efficiency is the median and the range over several tasks, capped at 1:
+
+{bases}
+
+The memory is the bytes per parameter of GPT-2 that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
+Weights, gradients and AdamW take 16. With {GPUS_OF_A_HOST} GPUs in each host, a default plan adds {per_slice:.1f}."""
+
+
+def muon() -> str:
+    """Return the sentence on the efficiencies with Muon."""
+    task = TASKS["muon"]
+    figures = ", ".join(f"{_name(spec)} {_on_task(spec, task):.2f}" for spec in (*DEFAULT, *RECOMMENDED))
+    return (
+        f"Our only task with Muon has {task.steps} steps and {task.workers} workers. Its efficiencies are: {figures}."
+    )
+
+
+def low_rank() -> str:
+    """Return the table that compares `low_rank` with the coarsest default plan."""
+    saved = SavedRuns(minutes=0)
+
+    def column(spec: str) -> list[str]:
+        stress = saved_loss_ratios(saved, spec).values()
+        return [
+            f"{100 * fraction_of_bytes(spec):.1f} %",
+            *(f"{_on_task(spec, task):.2f}" for task in REAL),
+            _efficiency(spec, SMALL).with_basis,
+            f"{median(stress):.2f} ({min(stress):.2f} to {max(stress):.2f})",
+        ]
+
+    labels = [
+        "bytes relative to DDP, for GPT-2",
+        *(f"efficiency in {task.steps} steps of {task.description}" for task in REAL),
+        "efficiency on the small tasks: median and range",
+        "loss on the stress tests, relative to DDP's: median and range",
+    ]
+    rows = zip(labels, column("low_rank"), column(COARSEST), strict=True)
+    return table([f"with {WORKERS} workers", "`low_rank`", f"`{COARSEST}`"], rows)
+
+
+def long_run(figure: Figure) -> None:
+    """Draw the training loss of a long run, and beside it the difference from DDP's loss."""
+    saved, (losses, differences) = SavedRuns(minutes=0), figure.subplots(1, 2)
+    steps = (np.arange(CURVE_POINTS) + 0.5) * PLOTTED_TASK.steps / CURVE_POINTS
+    of_ddp = np.array(saved.curve(Run(PLOTTED_TASK)))
+    colours = {DDP: "black", ALONE: plots.OTHER} | dict(zip((COARSEST, *RECOMMENDED), plots.COLOURS, strict=False))
+    for spec, colour in colours.items():
+        curve = np.array(saved.curve(Run(PLOTTED_TASK, spec)))
+        losses.plot(steps[1:], curve[1:], color=colour, label="DDP" if spec == DDP else _name(spec).strip("`"))
+        differences.plot(steps[1:], (curve - of_ddp)[1:], color=colour)
+    losses.set(xlabel="step", ylabel="training loss of rank 0")
+    differences.set(xlabel="step", ylabel="loss minus DDP's loss")
+    figure.legend(loc="outside lower center", ncols=len(colours))
+
+
+TEXTS = {text.__name__: text for text in (choices, plans, muon, low_rank)}
+PLOTS = {"long_run": long_run}
