@@ -19,7 +19,7 @@ from relaxc.tools.page import LEFT, WIDTH
 FAMILIES = {
     "exact": "allreduce",
     "compressed": FOUR_BITS,
-    "delayed": "late_gradients",
+    "delayed": "compress=4bit,delay=1",
     "local steps": "local_sgd",
     "DiLoCo": "relax updates { every = 10 }",
     "gossip": "dpsgd",

@@ -41,7 +41,7 @@ def relaxc(*arguments: object, stdin: bytes = b"", **environment: str) -> subpro
 
 
 @pytest.mark.parametrize("command", ["check", "explain"])
-@pytest.mark.parametrize(("spec", "differ"), [("late_updates", True), ("late_gradients", False)])
+@pytest.mark.parametrize(("spec", "differ"), [("late_updates", True), ("compress=4bit,delay=1", False)])
 def test_a_spec_whose_weights_differ_names_consensus(
     command: str, spec: str, differ: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:

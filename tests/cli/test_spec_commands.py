@@ -30,7 +30,6 @@ def test_specs_lists_the_recommended_specs_and_then_the_families(capsys: pytest.
     assert groups["Asynchronous"]["swarm"].endswith("(Nadiradze et al. 2021)")
     assert groups["Compressed"]["topk"].endswith("(Aji and Heafield 2017)")
     assert "random tenth" in groups["Local steps"]["loscar"] and "moment" in groups["Local steps"]["des_loc"]
-    assert "embeddings" in groups["Delayed"]["late_embeddings"]
 
 
 @pytest.mark.parametrize("origin", library.specs())

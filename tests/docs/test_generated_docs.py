@@ -40,7 +40,7 @@ def test_each_spec_has_a_family_and_a_measurement() -> None:
     [
         (Family.EXACT, {"allreduce"}),
         (Family.COMPRESSED, {"bf16", "four_bits", "powersgd", "low_rank", "dion", "qadam", "demo"}),
-        (Family.DELAYED, {"delayed_sgd", "late_gradients"}),
+        (Family.DELAYED, {"delayed_sgd"}),
         (Family.LOCAL_STEPS, {"local_sgd", "post_local_sgd", "late_updates", "easgd", "zero_one_adam"}),
         (Family.DILOCO, {"diloco", "streaming_diloco", "eager_diloco", "slowmo", "muloco"}),
         (Family.GOSSIP, {"dpsgd", "choco", "sgp", "noloco", "swarm_blocking"}),

@@ -50,7 +50,7 @@ def start(hosts: Hosts, host: int, spec: str | None, folder: Path) -> subprocess
         return hosts.spawn(host, ["bash", "-c", f"cd {folder}\n{command}"], env=environment, stdout=log, stderr=log)
 
 
-@pytest.mark.parametrize("spec", [None, "two_bits", "late_moments"])
+@pytest.mark.parametrize("spec", [None, "two_bits", "late_updates"])
 def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: str | None, tmp_path: Path) -> None:
     statuses = [process.wait(HANG) for process in [start(hosts, host, spec, tmp_path) for host in range(3)]]
     logs = [(tmp_path / f"host{host}.log").read_text() for host in range(3)]

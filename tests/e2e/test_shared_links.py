@@ -15,7 +15,7 @@ SPECS = (
     "allreduce",
     "bf16",
     "four_bits",
-    "late_gradients",
+    "compress=4bit,delay=1",
     "late_updates",
     "late_signs",
     "relax updates { every = 4 }",

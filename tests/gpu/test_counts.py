@@ -49,7 +49,7 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
     return counts.launches / 2, counts.host_waits / 2
 
 
-@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", "late_updates"])
+@pytest.mark.parametrize("spec", ["four_bits", "compress=4bit,delay=1", "late_updates"])
 def test_a_step_has_at_most_100_launches_and_40_waits(pool: Pool, spec: str) -> None:
     for launches, waits in pool.run(count, 4, spec):
         print(f"{spec}: {launches} launches, {waits} waits")

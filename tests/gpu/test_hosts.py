@@ -49,7 +49,7 @@ def compare_with_cpu(rank: int, _workers: int, spec: str, hosts: str) -> None:
     [
         ("four_bits", "abab"),
         ("late_updates", "aab"),
-        ("late_gradients", "aab"),
+        ("compress=4bit,delay=1", "aab"),
         ("relax weights { every = 2 }", "aab"),
     ],
 )

@@ -36,7 +36,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
         "four_bits",
         "three_bits",
         LATE,
-        "late_gradients",
+        "compress=4bit,delay=1",
         "late_updates",
         "relax updates { every = 2 }",
         "relax updates { every = 2, compress = 4bit }",

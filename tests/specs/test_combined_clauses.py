@@ -175,8 +175,10 @@ def test_a_width_stands_for_a_codec_of_the_library(line: str, same: str) -> None
     assert compiled(line).program == compiled(same).program
 
 
-def test_late_rounds_keeps_a_written_period_and_warns_of_it() -> None:
-    assert "RX0330" in [warning.code for warning in compiled("relax with late_rounds { period = 4 }").warnings]
+def test_an_algorithm_keeps_a_written_period_and_warns_of_it() -> None:
+    assert "RX0330" in [
+        warning.code for warning in compiled("relax with late_updates { period = 4, late = 8 }").warnings
+    ]
 
 
 @pytest.mark.parametrize(

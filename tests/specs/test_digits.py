@@ -34,7 +34,6 @@ SHORT = {
     "diloco": "relax with diloco { period = 10 }",
     "eager_diloco": "relax with eager_diloco { period = 5, late = 4, momentum = 0.3 }",
     "gasloc": "relax with gasloc { period = 2, momentum = 0.2 }",
-    "late_rounds": "relax with late_rounds { period = 4, late = 1 }",
     "loscar": "relax with loscar { period = 2, part = 50%, late = 1 }",
     "muloco": "relax with muloco { period = 5, momentum = 0.5 }",
     "sparseloco": "relax with sparseloco { period = 5 }",

@@ -18,10 +18,8 @@ BY_SPEC = {
     "three_bits": (0.98, 0.98),
     "two_bits": (0.9, 0.9),
     DELAYED: (0.5, 0.7),
-    "late_gradients": (0.9, 1.0),
     "late_updates": (0.8, 1.0),
     "late_signs": (0.7, 0.8),
-    "late_moments": (0.9, 1.0),
     "local_sgd": (0.7, 0.8),
 }
 

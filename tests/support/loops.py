@@ -37,7 +37,7 @@ relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedba
 
 
 def partly_late(names: str) -> str:
-    """Return `late_embeddings` for a model without an embedding: the parameters with these names have the delay."""
+    """Return a spec that quantizes all gradients, and delays the gradients of the parameters with these names."""
     late = f'relax gradients for "{names}" {{ compress = quadratic, delay = 1 }}'
     return f"{late}\nrelax gradients {{ compress = quadratic }}"
 

@@ -83,7 +83,7 @@ def shared_and_alone(rank: int, workers: int, spec: str, hosts: str, width: int 
     [
         ("late_updates", "aabb"), ("four_bits", "abaab"), (FAMILIES["diloco"], "abab"),
         pytest.param("late_updates", "aaabb", marks=slow), pytest.param("late_signs", "aab", marks=slow),
-        pytest.param("late_gradients", "aaabb", marks=slow), pytest.param("bf16", "aabb", marks=slow),
+        pytest.param("compress=4bit,delay=1", "aaabb", marks=slow), pytest.param("bf16", "aabb", marks=slow),
         pytest.param(loops.EXACT, "aaabb", marks=slow), pytest.param(loops.EXACT, "aabbcc", marks=slow),
         pytest.param(loops.EVERYTHING, "aabbcc", marks=slow), pytest.param("powersgd", "aabb", marks=slow),
         pytest.param(FAMILIES["gossip"], "aabbcc", marks=slow), pytest.param("topk", "aabbcc", marks=slow),
@@ -106,7 +106,7 @@ def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "hosts"),
-    [("four_bits", "aaaabb"), ("three_bits", "aaaabbbb"), ("four_bits", "abcabc"), ("late_gradients", "aabb")],
+    [("four_bits", "aaaabb"), ("three_bits", "aaaabbbb"), ("four_bits", "abcabc"), ("compress=4bit,delay=1", "aabb")],
 )
 def test_a_model_with_several_buckets(pool: Pool, spec: str, hosts: str) -> None:
     answers = pool.run(shared_and_alone, len(hosts), spec, hosts, 70_000)

@@ -25,7 +25,7 @@ from relaxc.tools.simulate.transformer import CharTransformer, Size
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORKS = 2, ("200Mbps, 25ms", "1Gbps")
-SPECS = ("allreduce", "bf16", "four_bits", "late_gradients", "late_updates", "late_signs")
+SPECS = ("allreduce", "bf16", "four_bits", "two_bits", "late_updates", "late_signs")
 ROUNDS = 5
 UNTIMED, TIMED = 2, 4
 """The steps of a turn. The first steps are faster, since no exchange is in flight. TIMED has whole periods."""

@@ -12,7 +12,7 @@ from relaxc.predict.efficiency import measured, shipped
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
-ALONE, SPECS = "no exchange", ("four_bits", "late_gradients", "late_updates")
+ALONE, SPECS = "no exchange", ("four_bits", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 1.65, 10_000: 1.1}
 """For each link rate in Mbit/s, the target for the default's time to a loss, relative to computing alone."""

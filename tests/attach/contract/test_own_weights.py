@@ -17,7 +17,7 @@ from relaxc.comm import deadlock
 
 LOCAL = "relax with local_sgd { period = 4 }"
 DILOCO = "relax with diloco { period = 4, momentum = 0.5 }"
-SYNCHRONOUS = ["late_updates", "four_bits", "allreduce", "late_gradients", "dpsgd", LOCAL, DILOCO]
+SYNCHRONOUS = ["late_updates", "four_bits", "allreduce", "compress=4bit,delay=1", "dpsgd", LOCAL, DILOCO]
 
 
 def weights_that_the_script_sees(rank: int, workers: int) -> None:

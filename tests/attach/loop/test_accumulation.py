@@ -65,7 +65,7 @@ def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
     pool.run(delayed, 2)
 
 
-DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
+DELAYS = ["compress=4bit,delay=1", "relax gradients { delay = 1, compensate = none }"]
 
 
 def in_parts(rank: int, spec: str, syncs: bool) -> list[torch.Tensor]:

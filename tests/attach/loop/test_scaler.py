@@ -181,7 +181,8 @@ def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str,
 
 @pytest.mark.parametrize(("where", "value"), [("loss", torch.inf), ("head", torch.inf), ("head", torch.nan)])
 @pytest.mark.parametrize(
-    "spec", ["allreduce", "four_bits", "late_gradients", loops.partly_late("0.*"), "late_updates", "dpsgd", "dgc"]
+    "spec",
+    ["allreduce", "four_bits", "compress=4bit,delay=1", loops.partly_late("0.*"), "late_updates", "dpsgd", "dgc"],
 )
 def test_clipping_does_not_carry_an_overflow_into_the_step_of_another_optimizer(
     pool: Pool, spec: str, where: str, value: float

@@ -59,7 +59,7 @@ def test_all_workers_skip_as_many_steps_as_with_ddp_and_the_log_names_the_cause(
 
 SKIPPING = [spec for family, spec in FAMILIES.items() if family not in ("asynchronous", "delayed")]
 """An asynchronous spec shares no skips, and a delayed gradient needs a step after each pass."""
-MORE = ["late_signs", "relax with late_rounds { period = 4, late = 2 }", "dpsgd", "osgp", "demo"]
+MORE = ["late_signs", "relax updates { every = 4, delay = 2 }", "dpsgd", "osgp", "demo"]
 
 
 @pytest.mark.slow

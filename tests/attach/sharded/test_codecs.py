@@ -96,8 +96,8 @@ RUNS = [
     Run(ADAM_MOMENTUM, adam),
     Run("relax weights { compress = 8bit, topology = ring }", evaluate=True),
     Run("relax gradients { compress = 4bit, delay = 1 }"),
-    Run("relax with late_updates", evaluate=True),
-    Run("relax with late_rounds { period = 2, late = 1 }", evaluate=True),
+    Run("late_updates", evaluate=True),
+    Run("relax updates { every = 2, delay = 1, compress = 4bit }", evaluate=True),
     Run("relax gradients { compress = 1bit, feedback = capped }", overflow=True),
 ]
 

@@ -117,7 +117,7 @@ def without_a_trace(rank: int, _workers: int, spec: str, wraps: bool) -> tuple[s
 @pytest.mark.parametrize(
     ("spec", "wraps"),
     some_of(
-        [(spec, wraps) for spec in (loops.CODED, "four_bits", "late_gradients") for wraps in (True, False)],
+        [(spec, wraps) for spec in (loops.CODED, "four_bits", "compress=4bit,delay=1") for wraps in (True, False)],
         (loops.CODED, True),
     ),
 )
@@ -253,7 +253,7 @@ def resumed(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), loops.weights(whole))
 
 
-@pytest.mark.parametrize("spec", some_of([loops.CODED, "late_gradients", "late_updates"], loops.CODED))
+@pytest.mark.parametrize("spec", some_of([loops.CODED, "compress=4bit,delay=1", "late_updates"], loops.CODED))
 def test_a_resume_with_another_order_gives_the_same_bits(pool: Pool, spec: str) -> None:
     pool.run(resumed, 2, spec)
 

@@ -345,13 +345,13 @@ def compare_updates(rank: int, workers: int, spec: str, loop: Loop) -> None:
         assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), loop
 
 
-ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
+ROUNDS = "relax updates { every = 2, delay = 1, compress = 4bit, momentum = 0, rate = 1 }"
 """A rising momentum would give each round another length."""
 LOCAL = ["late_updates", ROUNDS]
-RECOMMENDED = ["four_bits", "late_gradients", *LOCAL]
+APPLIED_ONCE = ["four_bits", "compress=4bit,delay=1", *LOCAL]
 
 
-@pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
+@pytest.mark.parametrize(("number", "spec"), list(enumerate(APPLIED_ONCE)))
 def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
     count = short_or_full(2, 30)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))

@@ -27,7 +27,7 @@ from relaxc.errors import ModelError
 
 LOCAL = "relax with local_sgd { period = 3 }"
 DILOCO = "relax with diloco { period = 3 }"
-SYNCHRONOUS = ["allreduce", "four_bits", "late_gradients", LOCAL, DILOCO, "dpsgd"]
+SYNCHRONOUS = ["allreduce", "four_bits", "compress=4bit,delay=1", LOCAL, DILOCO, "dpsgd"]
 
 
 def wrap(model: nn.Module, spec: str, **arguments: Any) -> relaxc.DistributedDataParallel:
@@ -135,7 +135,7 @@ def flag_with_attach(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), by_hand(spec, rank, 4))
 
 
-@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", DILOCO])
+@pytest.mark.parametrize("spec", ["four_bits", "compress=4bit,delay=1", DILOCO])
 def test_attach_obeys_the_flag_of_ddp(pool: Pool, spec: str) -> None:
     pool.run(flag_with_attach, 2, spec)
 
@@ -183,7 +183,7 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
     loops.close(loops.weights(model), by_hand(spec, rank, 6, restarts=(3,)))
 
 
-@pytest.mark.parametrize("spec", ["four_bits", "late_gradients"])
+@pytest.mark.parametrize("spec", ["four_bits", "compress=4bit,delay=1"])
 def test_the_plan_finds_a_later_scaler_and_follows_the_one_that_attach_gets(pool: Pool, spec: str) -> None:
     pool.run(with_scalers, 2, spec)
 
@@ -210,13 +210,13 @@ def test_gradients_are_averaged_as_in_ddp_until_an_optimizer_exists(pool: Pool) 
 def unfreeze(rank: int, workers: int) -> None:
     bare = loops.mlp()
     bare[0].requires_grad_(False)
-    model = wrap(bare, "late_gradients")
+    model = wrap(bare, "compress=4bit,delay=1")
     optimizer = loops.sgd(bare[2:])
     train(model, optimizer, rank, range(2))
     optimizer.add_param_group({"params": bare[0].requires_grad_(True).parameters()})
     remedy = loops.refused("RX0410", lambda: bare[0](loops.batch(rank, 2)[0]).sum().backward())
     assert "wrap the model in DistributedDataParallel again" in remedy
-    train(model := wrap(bare, "late_gradients"), loops.sgd(bare), rank, range(2, 5))
+    train(model := wrap(bare, "compress=4bit,delay=1"), loops.sgd(bare), rank, range(2, 5))
     model.detach()
     assert not torch.equal(bare[0].weight, loops.mlp()[0].weight)
     loops.same(*loops.everywhere(loops.weights(model), workers))

@@ -246,7 +246,7 @@ def test_other_features_are_refused(case: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["late_gradients", "late_updates"])
+@pytest.mark.parametrize("spec", ["compress=4bit,delay=1", "late_updates"])
 def test_a_delay_and_local_steps_are_refused(spec: str) -> None:
     assert "RX0493" in run(f"--spec {spec} --shards host", "train_2")["train_2"]["error"]
 

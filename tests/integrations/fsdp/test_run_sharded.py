@@ -124,7 +124,7 @@ def test_only_one_shard_logs() -> None:
     assert [log.count(line) for line in lines] == [1] * len(lines), log
 
 
-@pytest.mark.parametrize("spec", ["late_updates", "late_gradients", "late_embeddings"])
+@pytest.mark.parametrize("spec", ["late_updates", "compress=4bit,delay=1", "two_bits"])
 def test_evaluations_change_nothing_and_a_checkpoint_resumes(spec: str) -> None:
     found = run(
         f"--spec {spec}",

@@ -112,12 +112,12 @@ if __name__ == "__main__":
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "spec"),
-    [*((name, DILOCO) for name in IMPORTS), *(("gpt", spec) for spec in ("late_gradients", "dpsgd", "swarm"))],
+    [*((name, DILOCO) for name in IMPORTS), *(("gpt", spec) for spec in ("compress=4bit,delay=1", "dpsgd", "swarm"))],
 )
 def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec: str) -> None:
     output = forked(spec, DDP_SCRIPTS / f"{name}.py")
     assert losses(output)[-1] < losses(output)[0] and losses(output) != losses_of_ddp(name)
-    assert output.count("model.relaxed.consensus()") == (spec != "late_gradients"), output
+    assert output.count("model.relaxed.consensus()") == (spec != "compress=4bit,delay=1"), output
 
 
 @pytest.mark.slow

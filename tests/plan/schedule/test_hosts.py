@@ -30,7 +30,7 @@ def messages(spec: str, hosts: int, per_host: int, kind: ActionKind) -> Counter[
     return found
 
 
-@pytest.mark.parametrize("spec", ["late_gradients", "late_updates", "late_signs"])
+@pytest.mark.parametrize("spec", ["compress=4bit,delay=1", "late_updates", "late_signs"])
 @pytest.mark.parametrize(("hosts", "per_host"), [(2, 4), (2, 8), (3, 2)])
 def test_a_host_sends_the_bytes_of_one_worker(spec: str, hosts: int, per_host: int) -> None:
     def between_hosts(size: int) -> int:

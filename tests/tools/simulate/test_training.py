@@ -192,9 +192,9 @@ def test_a_compensated_delay_with_plain_sgd_gets_a_warning_and_a_straight_axis(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     given = ("--task", "quadratic", "--workers", 2, "--iterations", 40, "--against", "delayed_sgd")
-    assert status("late_gradients", *given) == 0
+    assert status("delay=1", *given) == 0
     out, err = capsys.readouterr()
-    assert err.count("RX0433") == 1 and "late_gradients: [RX0433] SGD has no momentum" in err
+    assert err.count("RX0433") == 1 and ": [RX0433] SGD has no momentum" in err
     assert "e+" in out and {line.index("│") for line in out.splitlines() if "│" in line} == {8}
 
 

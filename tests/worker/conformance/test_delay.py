@@ -141,7 +141,7 @@ def language_model() -> nn.Module:
 def late_embedding(rank: int, workers: int) -> None:
     """Rank 1 computes the gradient of its embedding only after rank 0 has ended its backward pass."""
     model = language_model()
-    relaxed = loops.plan("late_embeddings").attach(model, loops.sgd(model, lr=0.0))
+    relaxed = loops.plan(loops.partly_late("embedding.*")).attach(model, loops.sgd(model, lr=0.0))
     hidden = model.embedding(torch.tensor([rank]))
     if rank == 1:
         hidden.register_hook(lambda _: torch.distributed.barrier())
@@ -165,7 +165,7 @@ def with_fused_sgd(rank: int, workers: int) -> None:
     for fused in (False, True):
         model = language_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, fused=fused)
-        relaxed = loops.plan("late_embeddings").attach(model, optimizer)
+        relaxed = loops.plan(loops.partly_late("embedding.*")).attach(model, optimizer)
         for t in range(4):
             optimizer.zero_grad()
             model(torch.tensor([rank, t])).sum().backward()

@@ -39,7 +39,7 @@ ABSENT = {(2, 0): ("matrix", "prime"), (4, 0): ("seven",), (4, 1): ("seven",), (
 VARIANTS = {
     "post_local_sgd": "relax with post_local_sgd { start = 3, period = 2 }",
     "diloco": "relax with diloco { period = 3, momentum = 0.5 }",
-    "late_rounds": "relax with late_rounds { period = 3, late = 2 }",
+    "delayed outer step": "relax updates { every = 3, delay = 2, compress = 4bit }",
     "choco 4bit torus": "relax with choco { compress = 4bit, topology = complete, gamma = 0.3 }",
     "choco stochastic": "relax with choco { compress = qsgd(4), topology = exponential, gamma = 0.1 }",
     "dpsgd compressed": "algorithm a { weight = mix(weight, ring, compress = 8bit, feedback = none) step }\nrelax with a",
@@ -415,8 +415,8 @@ def only_encoded(spec: str) -> bool:
     ("name", "workers"),
     pairs(
         [
-            *some_of(LIBRARY, "late_gradients", "late_updates", "choco", "dpsgd"),
-            *some_of(OTHERS, "diloco", "streaming_diloco", "two bodies", "extremes"),
+            *some_of(LIBRARY, "delayed_sgd", "late_updates", "choco", "dpsgd"),
+            *some_of(OTHERS, "diloco", "compensated delay", "streaming_diloco", "two bodies", "extremes"),
         ],
         worker_counts()[::-1],
     ),
