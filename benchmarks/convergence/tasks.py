@@ -144,7 +144,7 @@ REAL = (
          pretrained.PretrainedVision("microsoft/resnet-18", 16), SGD, 64, 0.01,
          on_workers=True, is_tuned=False),
     Task("bert_tiny", "masked language modelling with BERT-Tiny, which has 4.4 million parameters",
-         pretrained.PretrainedMaskedLanguage("google/bert_uncased_L-2_H-128_A-2", 2, 64), TRAINER, 320, 1e-3,
+         pretrained.PretrainedMaskedLanguage("google/bert_uncased_L-2_H-128_A-2", 2, 64), TRAINER, 320, 5e-4,
          on_workers=True, is_test=True),
 )
 STRESS_TESTS = (
