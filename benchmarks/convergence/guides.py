@@ -15,7 +15,7 @@ from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, ORDINA
 from benchmarks.convergence.training import Run
 from benchmarks.support import plots
 from benchmarks.support.tables import table
-from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, describe_bases, shipped, summarize
+from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, shipped, summarize
 from relaxc.predict.ranking import manifest_of
 from relaxc.predict.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
 
@@ -51,8 +51,10 @@ def _percent(spec: str) -> str:
     return f"{100 * fraction_of_bytes(spec):.2g}&nbsp;%"
 
 
-def _bases(specs: Sequence[str], column: str) -> str:
-    return describe_bases({_name(spec): _efficiency(spec, COLUMNS[column]) for spec in specs})
+def _common_basis(specs: Sequence[str], column: str) -> str:
+    """Describe the runs of several specs in one phrase. Some specs have not run on each real model."""
+    bases = [_efficiency(spec, COLUMNS[column]).basis for spec in specs]
+    return str(max(bases)) if len(set(bases)) == 1 else f"{min(bases).tasks} to {max(bases)}"
 
 
 def choices() -> str:
@@ -69,13 +71,12 @@ def choices() -> str:
         return [name, situations[spec], _percent(spec), *(extra_steps(spec, column) for column in columns)]
 
     header = ["spec", "when to take it", "bytes", *(f"steps, {column}" for column in columns)]
-    bases = "\n".join(f"- {column.capitalize()}: {_bases(list(situations), column)}." for column in columns)
+    short, long, wide = (_common_basis(list(situations), column) for column in columns)
     return f"""{table(header, map(row, situations))}
 
 The bytes are relative to DDP's, for GPT-2 in f32. The default's row has its coarsest plan, `{COARSEST}`.
 The steps are the additional steps to DDP's validation loss: the median of our tasks, and in brackets the worst task.
-
-{bases}{_missed_bars()}"""
+The short runs are {short}, and the long runs {long}. The last column has {wide}.{_missed_bars()}"""
 
 
 def _missed_bars() -> str:
@@ -93,7 +94,7 @@ def plans() -> str:
         efficiencies = (str(_efficiency(spec, tasks)).replace(" to ", "&nbsp;to&nbsp;") for tasks in COLUMNS.values())
         return [_name(spec), _percent(spec), *efficiencies, "" if spec == ALONE else f"{added_memory(spec):.1f}"]
 
-    bases = "\n".join(f"- {column[0].upper()}{column[1:]}: {_bases(specs, column)}." for column in COLUMNS)
+    bases = "\n".join(f"- {column[0].upper()}{column[1:]}: {_common_basis(specs, column)}." for column in COLUMNS)
     per_slice = max(
         bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for spec in DEFAULT
     )
@@ -118,20 +119,20 @@ def muon() -> str:
 
 def low_rank() -> str:
     """Return the table that compares `low_rank` with the coarsest default plan."""
-    saved = SavedRuns(minutes=0)
+    saved, real = SavedRuns(minutes=0), [task for task in REAL if _on_task("low_rank", task)]
 
     def column(spec: str) -> list[str]:
         stress = saved_loss_ratios(saved, spec).values()
         return [
             f"{100 * fraction_of_bytes(spec):.1f} %",
-            *(f"{_on_task(spec, task):.2f}" for task in REAL),
+            *(f"{_on_task(spec, task):.2f}" for task in real),
             _efficiency(spec, SMALL).with_basis,
             f"{median(stress):.2f} ({min(stress):.2f} to {max(stress):.2f})",
         ]
 
     labels = [
         "bytes relative to DDP, for GPT-2",
-        *(f"efficiency in {task.steps} steps of {task.description}" for task in REAL),
+        *(f"efficiency in {task.steps} steps of {task.description}" for task in real),
         "efficiency on the small tasks: median and range",
         "loss on the stress tests, relative to DDP's: median and range",
     ]

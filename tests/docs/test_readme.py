@@ -20,13 +20,10 @@ from relaxc.predict.cost_model import CANDIDATES
 
 README = (ROOT / "README.md").read_text()
 GUIDE = (ROOT / "docs" / "how-to" / "choose-a-spec.md").read_text()
-ROW = re.compile(
-    r"^\| `(--spec )?(?P<spec>\w+)`[^|]+\| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
-    re.MULTILINE,
-)
+ROW = re.compile(r"^\| `(?P<spec>\w+)` \| (?P<percent>[\d.]+)&nbsp;% \|.*\| (?P<memory>[\d.]+) \|$", re.MULTILINE)
 RECOMMENDED = {row["spec"]: row for row in ROW.finditer(GUIDE)}
 WORKERS = 4
-STEPS = 8
+STEPS = 128
 """A multiple of the period of each recommended spec."""
 
 
@@ -40,9 +37,7 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
 ) -> None:
     assert status(["explain", spec, "--workers", str(WORKERS)]) == 0
     text, row = capsys.readouterr().out, RECOMMENDED[spec]
-    stated = re.search(r"a delay of (\d+) step", row["sends"])
-    delay = stated[1] if stated else "0"
-    assert max(map(int, re.findall(r"staleness: (\d+)", text))) == int(delay)
+    assert max(map(int, re.findall(r"staleness: (\d+)", text))) == (1 if spec.startswith("late_") else 0)
     assert re.search(rf"^ +{WORKERS} .* {row['memory']}$", text.partition("GPU memory")[2], re.MULTILINE), text
 
 
@@ -67,10 +62,15 @@ def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", RECOMMENDED)
+@pytest.mark.parametrize("spec", ranking.RECOMMENDED)  # The fraction of `low_rank` depends on GPT-2's shapes.
 def test_workers_send_the_bytes_of_a_recommended_spec(spec: str, pool: Pool) -> None:
     percent = float(RECOMMENDED[spec]["percent"])
     assert pool.run(percent_of_ddp, WORKERS, spec) == pytest.approx([percent] * WORKERS, rel=0.05)
+
+
+def test_the_readme_shows_the_swarm_sgd_of_the_library() -> None:
+    lines = (ROOT / "specs" / "swarm.relax").read_text().splitlines(keepends=True)
+    assert "".join(line for line in lines if not line.startswith("#")) in README
 
 
 def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -> None:
