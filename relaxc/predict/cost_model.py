@@ -64,9 +64,7 @@ LOCAL_STEPS = (
     Candidate(
         "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.52, 1.25, True
     ),
-    Candidate(
-        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.32, 0.254, True
-    ),
+    Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.32, 0.254, True),
 )
 """The specs that the log may suggest. A run takes them only if the user names them."""
 

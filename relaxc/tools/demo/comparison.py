@@ -1,4 +1,4 @@
-"""Runs train.py with DDP, under `relaxc run` and on one host alone, and compares the lines that the runs print."""
+"""Runs train.py with DDP, with autotuning, with a compiled spec and on one host alone, and compares the runs."""
 
 import json
 import os
@@ -22,6 +22,8 @@ from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
 HOSTS = 2
+SPEC = "compress=8bit, topology=ring, delay=2"
+"""The spec that the demo compiles."""
 SPEC_WITHOUT_LINKS = "four_bits"
 """The spec to use if hosts can't be emulated. Without a slow link, the autotuner may stay with DDP."""
 PROGRAMS = {
@@ -52,39 +54,57 @@ class ScriptOutput(NamedTuple):
     evaluations: list[Evaluation]
 
 
+class Runs(NamedTuple):
+    """The outputs of the demo's runs, in the order of the table's columns."""
+
+    ddp: ScriptOutput
+    autotuned: ScriptOutput
+    compiled: ScriptOutput
+    alone: ScriptOutput
+
+
 def compare(network: str, steps: int | None) -> None:
-    """Run the script three times, and print the comparison. Raises CalledProcessError if a run fails."""
+    """Run the script four times, and print the comparison. Raises CalledProcessError if a run fails."""
     with TemporaryDirectory(prefix="relaxc-demo-") as folder:
-        _compare(network, steps, Path(folder, "report.json"))
+        _compare(network, steps, Path(folder))
 
 
-def _compare(network: str, steps: int | None, report: Path) -> None:
+def _compare(network: str, steps: int | None, folder: Path) -> None:
     with hosts_or_loopback(HOSTS, Link.parse(network)) as hosts:
         emulation_error = hosts.reason
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
-    print(f"The demo runs this script three times. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
+    report, plan = folder / "report.json", str(folder / "plan")
+    print(f"The demo runs this script four times. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
     print("relaxc compiles its runtime and kernels before the second run. The times don't include the compilation.")
     if emulation_error:
         print(f"\nThis machine can't emulate hosts: {emulation_error}.")
         print(f"Without a slow link relaxc may stay with DDP, so the second run has `--spec {SPEC_WITHOUT_LINKS}`.")
-        plain = ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
-        relaxed = ["relaxc", "run", "--spec", SPEC_WITHOUT_LINKS, "--", *plain]
+        on_hosts, training = [], ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
+        options = ["--spec", SPEC_WITHOUT_LINKS]
     else:
-        on_hosts = ["relaxc", "hosts", "--network", network, "--"]
-        plain = [*on_hosts, "python", *script]
-        relaxed = [*on_hosts, "relaxc", "run", "--report", str(report), "--", "python", *script]
-    with loopback_hosts(1) as background:  # The plans are built while the first run waits for the link.
-        build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
-        with _low_priority(build.pid):
-            first = _train(plain)
-        if build.poll() != 0:
-            build_default_plans()  # waits for the build and shows its progress, or raises its error
-    second = _train(relaxed)
+        on_hosts, training = ["relaxc", "hosts", "--network", network, "--"], ["python", *script]
+        options = ["--report", str(report)]
+    ddp = _run_while_building([*on_hosts, *training])
+    autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
+    print("\nThe third run has a spec. With it, each worker steps alone, and averages its weights with its neighbours.")
+    _run(["relaxc", "compile", SPEC, "-o", plan])
+    compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
     print("\nThe last run is one host alone, with the same global batch.")
-    alone = _train(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
+    alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
     plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
-    print("", *summary(first, second, alone, steps_before_switch, has_links=not emulation_error), sep="\n")
+    print("", *summary(Runs(ddp, autotuned, compiled, alone), steps_before_switch, not emulation_error), sep="\n")
+
+
+def _run_while_building(command: list[str]) -> ScriptOutput:
+    """Run a training that mostly waits for the link, and build the autotuner's plans meanwhile."""
+    with loopback_hosts(1) as background:
+        build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
+        with _low_priority(build.pid):
+            output = _run(command)
+        if build.poll() != 0:
+            build_default_plans()  # waits for the build and shows its progress, or raises its error
+    return output
 
 
 @contextmanager
@@ -102,7 +122,7 @@ def _low_priority(process: int) -> Iterator[None]:
     set_niceness(0)
 
 
-def _train(command: list[str]) -> ScriptOutput:
+def _run(command: list[str]) -> ScriptOutput:
     """Print a command, run it, and show its output. Steps without an evaluation are left out."""
     print(f"\n$ {shlex.join(command)}", flush=True)
     words = supervised([part for word in command for part in PROGRAMS.get(word, [word])])
@@ -120,16 +140,13 @@ def _train(command: list[str]) -> ScriptOutput:
     return run
 
 
-def summary(
-    plain: ScriptOutput, relaxed: ScriptOutput, alone: ScriptOutput, steps_before_switch: int, has_links: bool
-) -> list[str]:
+def summary(runs: Runs, steps_before_switch: int, has_links: bool) -> list[str]:
     """Return a table and a conclusion. The runs are compared at the highest final loss, since all have reached it."""
-    runs = (plain, relaxed, alone)
     loss = max(run.evaluations[-1].loss for run in runs)
     seconds = [_seconds_to(loss, run.evaluations) for run in runs]
     rows = {
-        "": ["DDP", "relaxc run", "one host alone"],
-        **_switch_rows(plain, relaxed, steps_before_switch),
+        "": ["DDP", "relaxc run", "compiled spec", "one host alone"],
+        **_switch_rows(runs.ddp, runs.autotuned, steps_before_switch),
         "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
         "final held-out loss": [f"{run.evaluations[-1].loss:.3f}" for run in runs],
@@ -144,12 +161,13 @@ def summary(
     return [*lines, "", conclusion]
 
 
-def _speed_ups(plain: float, relaxed: float, alone: float) -> list[str]:
-    """Return the lines of the conclusion, given the seconds of the three runs."""
-    verdict = " So the second host did not pay here." if alone <= relaxed else ""
+def _speed_ups(ddp: float, autotuned: float, compiled: float, alone: float) -> list[str]:
+    """Return the lines of the conclusion, given the seconds of the four runs."""
+    verdict = " So the second host did not pay here." if alone <= autotuned else ""
     return [
-        f"Under `relaxc run`, the script reached the same loss {plain / relaxed:.1f} times as fast as with DDP,",
-        f"and {alone / relaxed:.1f} times as fast as on one host alone.{verdict}",
+        f"Under `relaxc run`, the script reached the same loss {ddp / autotuned:.1f} times as fast as with DDP,",
+        f"and {alone / autotuned:.1f} times as fast as on one host alone.{verdict}",
+        f"With the compiled spec, it reached this loss {ddp / compiled:.1f} times as fast as with DDP.",
     ]
 
 

@@ -14,10 +14,11 @@ from waiting import HANG, until
 
 from relaxc.cli.main import status
 from relaxc.tools.demo import comparison
-from relaxc.tools.demo.comparison import SCRIPT, Evaluation, ScriptOutput, summary
+from relaxc.tools.demo.comparison import SCRIPT, Evaluation, Runs, ScriptOutput, summary
 from relaxc.tools.hosts import hosts
 
 ALONE = f"torchrun --standalone --nproc-per-node 1 {SCRIPT} --steps 2"
+COMPILE = "relaxc compile 'compress=8bit, topology=ring, delay=2' -o plan"
 
 
 def test_the_script_never_mentions_relaxc() -> None:
@@ -28,21 +29,23 @@ def test_the_runs_are_compared_at_the_loss_that_all_have_reached() -> None:
     plain = ScriptOutput([3.0, 3.2], [Evaluation(40, 8.0, 2.6), Evaluation(80, 16.0, 2.2), Evaluation(120, 24.0, 2.0)])
     relaxed = ScriptOutput([3.0, 3.025], [Evaluation(40, 8.0, 2.6), Evaluation(120, 10.0, 2.1)])
     alone = ScriptOutput([3.0, 3.04], [Evaluation(80, 12.0, 2.2), Evaluation(120, 18.0, 2.0)])
-    assert "\n".join(summary(plain, relaxed, alone, 1, has_links=True)).splitlines() == [
-        "                                             DDP      relaxc run  one host alone",
-        "time of a step, at the end                200 ms           25 ms           40 ms",
-        "time to a held-out loss of 2.100          20.0 s          10.0 s          15.0 s",
-        "final held-out loss                        2.000           2.100           2.000",
+    compiled = ScriptOutput([3.0, 3.02], [Evaluation(80, 4.0, 2.15), Evaluation(120, 6.0, 2.05)])
+    assert "\n".join(summary(Runs(plain, relaxed, compiled, alone), 1, has_links=True)).splitlines() == [
+        "                                             DDP      relaxc run   compiled spec  one host alone",
+        "time of a step, at the end                200 ms           25 ms           20 ms           40 ms",
+        "time to a held-out loss of 2.100          20.0 s          10.0 s           5.0 s          15.0 s",
+        "final held-out loss                        2.000           2.100           2.050           2.000",
         "",
         "Under `relaxc run`, the script reached the same loss 2.0 times as fast as with DDP,",
         "and 1.5 times as fast as on one host alone.",
+        "With the compiled spec, it reached this loss 4.0 times as fast as with DDP.",
     ]
 
 
 def test_the_demo_says_if_one_host_alone_is_faster() -> None:
     plain, relaxed, alone = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (4.0, 2.0, 1.0))
-    conclusion = summary(plain, relaxed, alone, 1, has_links=True)[-1]
-    assert conclusion.endswith("0.5 times as fast as on one host alone. So the second host did not pay here.")
+    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, has_links=True)[-1]
+    assert "0.5 times as fast as on one host alone. So the second host did not pay here." in conclusion
 
 
 def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -> None:
@@ -51,7 +54,7 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
         ScriptOutput([1.0, 1.2, 1.4, 1.6, 2.9], evaluations),
         ScriptOutput([1.0, 1.2, 1.5, 2.2, 2.3], evaluations),
     )
-    assert summary(plain, relaxed, plain, 3, has_links=True)[1:4] == [
+    assert summary(Runs(plain, relaxed, plain, plain), 3, has_links=True)[1:4] == [
         "mean time of steps 2 to 3                 200 ms          250 ms",
         "slowest of these steps                    200 ms          300 ms",
         "time to the switch in step 4                               2.2 s",
@@ -60,19 +63,21 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
 
 def test_a_run_without_a_switch_claims_no_gain() -> None:
     plain, relaxed = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (1.1, 1.0))
-    assert summary(plain, relaxed, plain, 0, has_links=True)[-1].startswith("The second run did not switch from DDP")
+    conclusion = summary(Runs(plain, relaxed, plain, plain), 0, has_links=True)[-1]
+    assert conclusion.startswith("The second run did not switch from DDP")
 
 
 def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str, str]:
     """Run two steps, and check that the table has the script's losses. Return the commands, the output and the log."""
     assert status(["demo", "--steps", "2"]) == 0
     output, log = capfd.readouterr()
-    first, second, alone = re.findall(r"^step +2 .* held-out loss (\S+)$", output, re.MULTILINE)
-    assert re.search(rf"^final held-out loss +{first} +{second} +{alone}$", output, re.MULTILINE), output
+    first, second, third, alone = re.findall(r"^step +2 .* held-out loss (\S+)$", output, re.MULTILINE)
+    assert re.search(rf"^final held-out loss +{first} +{second} +{third} +{alone}$", output, re.MULTILINE), output
     assert float(second) == pytest.approx(float(first), abs=0.05)
     assert float(alone) == pytest.approx(float(first), abs=0.002), "one host alone has DDP's global batch"
     assert f"\n{SCRIPT}\n" in output
-    return re.findall(r"^\$ (.*)", output, re.MULTILINE), output, log
+    assert "kernels.cu" in output and "each worker has its own weights" in log
+    return re.findall(r"^\$ (.*)", re.sub(r"\S*relaxc-demo-\w+/", "", output), re.MULTILINE), output, log
 
 
 @pytest.mark.slow
@@ -81,9 +86,11 @@ def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest
         if trial.link is None:
             pytest.skip(trial.reason)
     commands, output, log = runs_of_the_demo(capfd)
-    assert [re.sub(r"--report \S+", "--report FILE", command) for command in commands] == [
+    assert commands == [
         f"relaxc hosts --network 100Mbps -- python {SCRIPT} --steps 2",
-        f"relaxc hosts --network 100Mbps -- relaxc run --report FILE -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 100Mbps -- relaxc run --report report.json -- python {SCRIPT} --steps 2",
+        COMPILE,
+        f"relaxc hosts --network 100Mbps -- relaxc run --spec plan -- python {SCRIPT} --steps 2",
         ALONE,
     ]
     assert "steps 1 to 2: torch's DDP" in log and "did not switch from DDP" in output
@@ -99,7 +106,13 @@ def test_without_namespaces_the_demo_shows_losses_and_bytes_but_claims_no_gain(
     monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
     commands, output, log = runs_of_the_demo(capfd)
     plain = f"torchrun --standalone --nproc-per-node 2 {SCRIPT} --steps 2"
-    assert commands == [plain, f"relaxc run --spec four_bits -- {plain}", ALONE]
+    assert commands == [
+        plain,
+        f"relaxc run --spec four_bits -- {plain}",
+        COMPILE,
+        f"relaxc run --spec plan -- {plain}",
+        ALONE,
+    ]
     assert "can't emulate hosts: no namespaces" in output and "times as fast" not in output
     assert re.search(r"attached four_bits.* of DDP's bytes", log), log
 
