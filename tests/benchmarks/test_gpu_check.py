@@ -45,10 +45,9 @@ def notebook_lines() -> list[str]:
     return [line.strip().removeprefix("!") for source in others for line in source]
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/how-to/gpus.md"])
-def test_a_document_has_the_three_lines_of_the_notebook(document: str) -> None:
+def test_the_guide_has_the_three_lines_of_the_notebook() -> None:
     assert len(lines := notebook_lines()) == 3
-    assert "\n".join(["```sh", *lines, "```"]) in (ROOT / document).read_text()
+    assert "\n".join(["```sh", *lines, "```"]) in (ROOT / "docs/how-to/gpus.md").read_text()
 
 
 @pytest.mark.slow

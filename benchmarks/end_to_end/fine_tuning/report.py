@@ -57,25 +57,12 @@ def break_even_mbit() -> float:
 
 
 def headline() -> str:
-    over_ddp, over_alone = (seconds(method) / seconds(DEFAULT) for method in (DDP, ALONE))
+    over_ddp, over_hook, over_alone = (seconds(method) / seconds(DEFAULT) for method in (DDP, FP16_HOOK, ALONE))
     return (
         f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} on two emulated CPU hosts at "
-        f"{SETTING.mbit} Mbit/s **{over_ddp:.1f} times as fast as DDP**, and {over_alone:.2f} times as fast as one "
-        "host alone."
+        f"{SETTING.mbit} Mbit/s **{over_ddp:.1f} times as fast as with DDP**. That is {over_hook:.1f} times as fast as "
+        f"with torch's fp16 hook, and {over_alone:.1f} times as fast as on one host alone."
     )
-
-
-def table() -> str:
-    """Return the table of the README. Its links are relative to the root of the repository."""
-    header = [
-        f"{SETTING.steps} steps of {TOKENS:,} tokens",
-        "[time](benchmarks/end_to_end/fine_tuning/results.jsonl)",
-        "validation loss",
-    ]
-    rows = ([_name(each), f"{seconds(each):.0f} s", f"{run_of(each)['last_loss']:.2f}"] for each in METHODS)
-    tokens = round(break_even_tokens(), -1)
-    limit = f"One host alone [should be faster](docs/studies/fine-tuning.md) below about {tokens:,.0f} tokens per step."
-    return f"{tables.table(header, rows)}\n\n{limit}"
 
 
 def details() -> str:
@@ -130,5 +117,5 @@ def targets() -> Iterator[Target]:
         yield Target(name, 1, seconds(method) / min(map(seconds, (ALONE, FP16_HOOK, DDP))), at_most=True)
 
 
-TEXTS = {text.__name__: text for text in (headline, table, details, break_even, other_settings)}
+TEXTS = {text.__name__: text for text in (headline, details, break_even, other_settings)}
 PLOTS = {}
