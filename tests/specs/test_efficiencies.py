@@ -50,6 +50,11 @@ def test_each_recommended_spec_has_run_on_many_tasks_in_long_runs_and_with_2_and
     assert [tasks[4, "long"], tasks[2, "short"], tasks[16, "short"]] == [4, 4, 4], "run `make bench-convergence`"
 
 
+@pytest.mark.parametrize("spec", [*DEFAULT, *RECOMMENDED, ALONE])
+def test_no_median_is_0_since_the_predictions_divide_by_it(spec: str) -> None:
+    assert all(each.median > 0 for each in all_measured(spec))
+
+
 def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
     texts = {path.stem: path.read_text() for path in folder("specs").glob("*.relax")}
     assert [name for name, text in texts.items() if export.with_efficiencies(name, text) != text] == [], EXPORT

@@ -83,7 +83,6 @@ def with_rare_tokens(rank: int, workers: int, spec: str, period: int, is_for_all
     large = -period if is_for_all else -period * workers * (rank == 0)
     for step in range(2 * STEPS):
         wrapped(torch.tensor([1.0 + large * (step % period == 0)])).sum().backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1e6)
         optimizer.step()
         optimizer.zero_grad()
         means.append(model.weight.mean().item())
@@ -96,6 +95,68 @@ def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, period: int, is_fo
     specs = ("relax with late_updates", "late_updates")
     with_own_moments, with_the_spec = (pool.run(with_rare_tokens, 2, spec, period, is_for_all)[0] for spec in specs)
     assert abs(with_the_spec) < with_own_moments / 3
+
+
+def steps_of_rows(rank: int, workers: int, spike: float) -> list[float]:
+    """Return the mean step of an output layer's even rows and odd rows, as multiples of Adam's step, after 100 steps.
+
+    The gradients are constant, and 1,000 times as large in the even rows. In one step, rank 1 multiplies its gradients
+    by `spike`.
+    """
+    model = torch.nn.Linear(16, 256, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), lr=RATE, betas=(0.9, 0.95))
+    wrapped = relaxc.DistributedDataParallel(model, spec="late_updates")
+    for step in range(140):
+        if step == 100:
+            before = model.weight.detach().clone()
+        scale = spike if (step, rank) == (10, 1) else 1
+        (scale * wrapped(torch.ones(16)) * torch.tensor([1, 1e-3]).repeat(128)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    wrapped.detach()
+    return ((before - model.weight).view(128, 2, 16).mean((0, 2)) / (40 * RATE)).tolist()
+
+
+def test_rows_with_small_gradients_take_the_steps_of_the_other_rows(pool: Pool) -> None:
+    assert pool.run(steps_of_rows, 2, 1)[0] == pytest.approx([2**0.5] * 2, rel=0.3)
+
+
+def test_a_gradient_spike_does_not_stop_the_vocabulary(pool: Pool) -> None:
+    assert min(pool.run(steps_of_rows, 2, 1000)[0]) > 0.05
+
+
+class LowRankAdam(torch.optim.SGD):
+    """Stands for GaLore, whose second moment is smaller than its parameter."""
+
+    def step(self) -> None:
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["exp_avg_sq"] = torch.ones(len(parameter), 4)
+
+
+def language_model_bytes(rank: int, workers: int, spec: str, kind: type, max_norm: float) -> int:
+    """Train a small language model with clipping, and return the bytes that this worker has sent."""
+    torch.manual_seed(rank)
+    model = torch.nn.Sequential(torch.nn.Embedding(256, 16), torch.nn.Linear(16, 16), torch.nn.Linear(16, 256))
+    optimizer, wrapped = kind(model.parameters(), lr=RATE), relaxc.DistributedDataParallel(model, spec=spec)
+    for tokens in torch.randint(256, (40, 8)):
+        torch.nn.functional.cross_entropy(wrapped(tokens), tokens).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), max_norm)
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed = wrapped.relaxed
+    wrapped.detach()
+    return relaxed.stats()["bytes_sent"] - relaxed.stats()["control_bytes"]
+
+
+@pytest.mark.parametrize("spec", ["late_updates", "late_signs"])
+def test_clipping_costs_no_bytes(pool: Pool, spec: str) -> None:
+    clipped, unclipped = (pool.run(language_model_bytes, 2, spec, torch.optim.AdamW, norm) for norm in (0.01, 1e9))
+    assert clipped == unclipped
+
+
+def test_a_second_moment_of_another_shape_is_ignored(pool: Pool) -> None:
+    assert all(pool.run(language_model_bytes, 2, "late_updates", LowRankAdam, 1.0))
 
 
 @pytest.mark.slow
