@@ -239,14 +239,25 @@ def state_key(states: Mapping[str, Any], name: str) -> str:
 def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
     """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
 
-    Raises ModelError (RX0417) if the optimizer has no such state.
+    Raises ModelError (RX0417) if the optimizer has no such state, or if its shape doesn't fit the parameter, as with
+    GaLore. For `second_moment`, both cases give None.
     """
     states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
-    name = state_key(states, name)
-    if states and name not in states and name != SECOND_MOMENT:
+    is_optional, name = name == SECOND_MOMENT, state_key(states, name)
+    if states and name not in states and not is_optional:
         message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
         raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
     if states.get(name) is None:
         return None
     value = local_shard(torch.as_tensor(states[name])).detach()
-    return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states
+    if _expands_to(value.shape, shape := local_shard(parameter).shape):
+        return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states
+    if is_optional:
+        return None
+    message = f"optimizer.{name} has the shape {tuple(value.shape)}, and its parameter has {tuple(shape)}"
+    raise ModelError("RX0417", message, "use an optimizer that keeps this state for each element")
+
+
+def _expands_to(shape: Sequence[int], whole: Sequence[int]) -> bool:
+    pairs = zip(reversed(shape), reversed(whole), strict=False)
+    return len(shape) <= len(whole) and all(size in (1, wanted) for size, wanted in pairs)
