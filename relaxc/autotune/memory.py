@@ -14,8 +14,8 @@ from relaxc.worker.setup import memory_check
 
 MARGIN = 1.25
 """The factor on the counted bytes of a plan, since torch's allocator rounds up and leaves gaps."""
-LOCAL_STEPS_BYTES = 12
-"""The memory that must be free for each element of the model, so that the log suggests local steps."""
+LOCAL_STEPS_BYTES, VOCABULARY_BYTES = 12, 22
+"""The memory of `late_updates` with a margin: for an element of most parameters, and for an element of a vocabulary."""
 NCCL_RESERVE, NCCL_RESERVE_OF_DIRECT_LINK = 500_000_000, 3_200_000_000
 """The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report up to
 1.6 GB for each communicator between GPUs with a direct link, and a host with several GPUs needs two communicators.
@@ -35,6 +35,12 @@ def needed_bytes(
         counted = count_memory(manifest, parameters, layout.replicas).total
     reserve = NCCL_RESERVE_OF_DIRECT_LINK if layout.has_direct_link else NCCL_RESERVE
     return round(MARGIN * counted) + layout.has_nccl * reserve
+
+
+def local_steps_bytes(parameter: Parameter) -> int:
+    """Return the memory that must be free for a parameter, so that the log suggests local steps."""
+    is_vocabulary = "embedding" in parameter.roles or "output" in parameter.roles
+    return parameter.elements * (VOCABULARY_BYTES if is_vocabulary else LOCAL_STEPS_BYTES)
 
 
 class MemoryMeter:

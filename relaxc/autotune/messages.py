@@ -96,7 +96,7 @@ class DecisionLog:
         self._decide(f"the run keeps {name}: {self._comparison(trial, times, last)}{option}", stays=True)
 
     def trial_failed(self, trial: Trial, times: TypicalStep, last: Candidate | None, efficiency: Efficiency) -> None:
-        """Log a trial whose plan is not kept. `efficiency` belongs to this plan."""
+        """Log a trial whose plan is not kept. `efficiency` is the statistical efficiency of this plan."""
         line = f"the run goes back to {self.name_of(last)}: {self._comparison(trial, times, last)}"
         if times.step < trial.before.step and efficiency.median < 1:
             line += f". This gain is too small for a plan with {_describe(efficiency)}"

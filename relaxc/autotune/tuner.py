@@ -369,8 +369,8 @@ class Autotuner:
         local = much_faster_local_steps(workload, to_beat)
         if local is not None and local.candidate is not None:
             self._log.may_suggest = False
-            elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
-            fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[host_id()])
+            needed = sum(memory.local_steps_bytes(parameter) for model in self._models for parameter in model.sizes)
+            fits = not self._memory.missing_bytes(needed, report.machines[host_id()])
             if fits and all(model.suits_local_steps() for model in self._models):
                 efficiency = self._policy.efficiency_of(local.candidate)
                 self._log.suggestion(local.candidate, to_beat / local.time_to_loss, efficiency)

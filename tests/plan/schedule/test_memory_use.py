@@ -6,6 +6,7 @@ import pytest
 from cases import one_in, pairs
 from matrix_specs import MATRIX_SPECS, QUANTIZED
 
+from relaxc.autotune.memory import local_steps_bytes
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import emit
@@ -37,6 +38,11 @@ def count(spec: str, workers: int) -> tuple[float, ...]:
 )
 def test_the_recommended_specs_add_few_bytes_with_4_workers(spec: str, most: float) -> None:
     assert count(spec, 4)[-1] <= most
+
+
+@pytest.mark.parametrize("spec", ["late_updates", "late_signs"])
+def test_the_log_suggests_local_steps_only_with_enough_free_memory(spec: str) -> None:
+    assert count(spec, 2)[-1] * sum(p.elements for p in GPT2) <= sum(map(local_steps_bytes, GPT2))
 
 
 def test_the_model_is_gpt2() -> None:
