@@ -87,12 +87,12 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
 
 def bars_at_scale(saved: SavedRuns) -> Iterator[Bar]:
     """Yield the bars for long runs and for 16 workers."""
-    long, wide = [task.name for task in LONG], [task.name for task in MANY_WORKERS]
-    for spec, (long_median, long_lowest, wide_median) in BOUNDS_AT_SCALE.items():
+    long, many_workers = [task.name for task in LONG], [task.name for task in MANY_WORKERS]
+    for spec, (long_median, long_lowest, many_median) in BOUNDS_AT_SCALE.items():
         figures = saved_efficiencies(saved, spec)
         yield _bar(f"`{spec}`: median efficiency of the long tasks", long_median, figures, median, long)
         yield _bar(f"`{spec}`: lowest efficiency of a long task", long_lowest, figures, min, long)
-        yield _bar(f"`{spec}`: median efficiency with 16 workers", wide_median, figures, median, wide)
+        yield _bar(f"`{spec}`: median efficiency with 16 workers", many_median, figures, median, many_workers)
 
 
 def _bytes_at_most(percent: float, spec: str) -> Bar:

@@ -27,8 +27,8 @@ def measurements_of_tasks(saved: SavedRuns) -> list[Measurement]:
     """Return a row for each spec of specs.py and each task of tasks.py on which the spec has run."""
 
     def row(spec: str, task: Task, value: float) -> Measurement:
-        length = "long" if task.is_long else "short"
-        return Measurement(spec, task.name, task.workers, length, task.steps, round(value, 2), task.is_non_iid)
+        group = "long" if task.is_long else "short"
+        return Measurement(spec, task.name, task.workers, group, task.steps, round(value, 2))
 
     return [row(spec, TASKS[name], value) for spec in SPECS for name, value in saved_efficiencies(saved, spec).items()]
 

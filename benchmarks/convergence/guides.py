@@ -54,12 +54,13 @@ def _percent(spec: str) -> str:
 def _common_basis(specs: Sequence[str], column: str) -> str:
     """Describe the runs of several specs in one phrase. Some specs have not run on each real model."""
     bases = [_efficiency(spec, COLUMNS[column]).basis for spec in specs]
-    return str(max(bases)) if len(set(bases)) == 1 else f"{min(bases).tasks} to {max(bases)}"
+    fewest, most = min(bases), max(bases)
+    return str(most) if fewest.tasks == most.tasks else f"{fewest.tasks} to {most}"
 
 
 def choices() -> str:
     """Return the README's table of the spec for each situation, with its bytes and its additional steps."""
-    situations = {COARSEST: "always try it first", **RECOMMENDED}
+    situations = {COARSEST: "first", **RECOMMENDED}
     columns = ("short runs", "long runs", "16 workers")
 
     def extra_steps(spec: str, column: str) -> str:
@@ -70,20 +71,20 @@ def choices() -> str:
         name = "the default" if spec == COARSEST else f"`--spec {spec}`"
         return [name, situations[spec], _percent(spec), *(extra_steps(spec, column) for column in columns)]
 
-    header = ["spec", "when to take it", "bytes", *(f"steps, {column}" for column in columns)]
-    short, long, wide = (_common_basis(list(situations), column) for column in columns)
+    header = ["spec", "when to use it", "bytes", *(f"extra steps: {column}" for column in columns)]
+    short, long, many_workers = (_common_basis(list(situations), column) for column in columns)
     return f"""{table(header, map(row, situations))}
 
-The bytes are relative to DDP's, for GPT-2 in f32. The default's row has its coarsest plan, `{COARSEST}`.
-The steps are the additional steps to DDP's validation loss: the median of our tasks, and in brackets the worst task.
-The short runs are {short}, and the long runs {long}. The last column has {wide}.{_missed_bars()}"""
+The bytes are relative to DDP's, for GPT-2 in f32. The default is shown at its lowest bit width, `{COARSEST}`.
+The extra steps are needed to reach DDP's validation loss: the median of our tasks, and in parentheses the worst task.
+The short runs are {short}, and the long runs {long}. The last column covers {many_workers}.{_missed_bars()}"""
 
 
 def _missed_bars() -> str:
     """Return a paragraph with the missed targets for long runs and 16 workers, or "" if none is missed."""
     missed = [bar.target for bar in bars_at_scale(SavedRuns(minutes=0)) if not bar.target.reached]
-    figures = "; ".join(f"{each.name} of {each.measured:.2f} instead of {each.bound:.2f}" for each in missed)
-    return f"\n\nThese figures miss our targets. {figures}." if missed else ""
+    figures = "; ".join(f"{each.name} is {each.measured:.2f} (target {each.bound:.2f})" for each in missed)
+    return f"\n\nBelow our targets are these statistical efficiencies. {figures}." if missed else ""
 
 
 def plans() -> str:
@@ -119,7 +120,7 @@ def muon() -> str:
 
 def low_rank() -> str:
     """Return the table that compares `low_rank` with the coarsest default plan."""
-    saved, real = SavedRuns(minutes=0), [task for task in REAL if _on_task("low_rank", task)]
+    saved, real = SavedRuns(minutes=0), [task for task in REAL if _on_task("low_rank", task) is not None]
 
     def column(spec: str) -> list[str]:
         stress = saved_loss_ratios(saved, spec).values()

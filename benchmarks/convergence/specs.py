@@ -6,9 +6,9 @@ from relaxc.predict.efficiency import ALONE
 DEFAULT = tuple(candidate.spec for candidate in CANDIDATES)
 """The autotuner's candidates, from the finest to the coarsest."""
 RECOMMENDED = {
-    "late_updates": "the default still waits for the network, and the data is IID",
-    "late_signs": "even `late_updates` waits for the network",
-    "low_rank": "you fine-tune a large transformer, and want equal weights on all workers",
+    "late_updates": "if the default is still communication-bound, with IID data",
+    "late_signs": "if even `late_updates` is communication-bound",
+    "low_rank": "to fine-tune a large transformer, with equal weights on all workers",
 }
 """The specs that the guides recommend for `--spec`, each with the situation that it is for."""
 SPECS = (*DEFAULT, *RECOMMENDED, "bf16", ALONE)

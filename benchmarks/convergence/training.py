@@ -69,7 +69,7 @@ def train(run: Run) -> Outcome:
     torch.manual_seed(run.seed)
     model = run.task.problem.model()
     if run.task.on_workers:
-        # These two calls load the data and the modules that an optimizer imports once, for all forked workers.
+        # Load the data and trigger the optimizer's lazy imports before the workers are forked.
         run.task.problem.held_out()
         run.task.recipe.make_optimizer({"unused": nn.Parameter(torch.zeros(1))})
         loss, batch_losses = on_workers(partial(_train_worker, run, model, relaxc.compile(run.source)), run.workers)

@@ -128,10 +128,10 @@ def names_parts(selector: Any, kinds: Sequence[str] = ("name", "role")) -> bool:
     return False
 
 
-def should_match(selector: Any) -> bool:
+def warns_if_unmatched(selector: Any) -> bool:
     """Return whether a selector deserves a warning if it matches no parameter.
 
-    A name should match, and so should a role. It is normal for a shape to match nothing, also together with a role.
+    A selector with a name does. A selector with a role does, unless it also tests a shape or a dtype.
     """
     return names_parts(selector, ["name"]) or (names_parts(selector) and not _compares(selector))
 

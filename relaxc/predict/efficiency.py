@@ -40,8 +40,6 @@ class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
     """The short or the long tasks of the convergence benchmark, or the untuned runs of the library benchmark."""
     steps: int
     efficiency: float
-    is_non_iid: bool = False
-    """Whether the task gives each worker data of a different distribution."""
     changes: dict[str, str | int | float] = {}
     """The settings that differ from the task's own, such as the optimizer. `Efficiency` ignores such rows."""
     network: str = ""
@@ -106,9 +104,9 @@ def all_measured(name: str) -> list[Efficiency]:
     return [found for rows in sorted(groups.values(), key=len, reverse=True) if (found := summarize(rows))]
 
 
-def measured(name: str, only_non_iid: bool = False) -> Efficiency | None:
+def measured(name: str) -> Efficiency | None:
     """Return a spec's efficiency on the short and the long tasks with WORKERS workers, or None."""
-    return summarize([row for row in _rows_of(name) if row.workers == WORKERS and (row.is_non_iid or not only_non_iid)])
+    return summarize([row for row in _rows_of(name) if row.workers == WORKERS])
 
 
 def for_workers(name: str, workers: int, keeps_replicas_equal: bool) -> Efficiency | None:
@@ -116,7 +114,7 @@ def for_workers(name: str, workers: int, keeps_replicas_equal: bool) -> Efficien
 
     The figure comes from the tasks with this number of workers, or else with the next higher or the highest number.
 
-    - If the replicas stay equal, the number of workers matters little. So the long tasks count for any number.
+    - If the replicas stay equal, the number of workers matters little. So the long runs are always included.
     - With local steps and more workers than were measured, the additional steps are assumed to grow with the number of
       other workers. So if 16 workers need 20 % more steps than DDP, 31 workers need 40 % more.
     - ALONE is scaled in the same way, but also to fewer workers.
@@ -129,14 +127,15 @@ def for_workers(name: str, workers: int, keeps_replicas_equal: bool) -> Efficien
     if name == DDP or (name != ALONE and workers == 1):
         return Efficiency(1.0, 1.0, 1.0)
     counts = [each.basis.most_workers for each in all_measured(name) if each.basis]
-    nearest = min((count for count in counts if count >= workers), default=max(counts, default=0))
-    rows = [row for row in _rows_of(name) if row.workers == nearest or (keeps_replicas_equal and row.suite == "long")]
+    measured_workers = min((count for count in counts if count >= workers), default=max(counts, default=0))
+    always = ("long",) if keeps_replicas_equal else ()
+    rows = [row for row in _rows_of(name) if row.workers == measured_workers or row.suite in always]
     if (found := summarize(rows)) is None:
         return None
-    is_scaled = name == ALONE or (workers > nearest and not keeps_replicas_equal)
-    growth = (workers - 1) / (nearest - 1) if is_scaled else 1
+    is_scaled = name == ALONE or (workers > measured_workers and not keeps_replicas_equal)
+    growth = (workers - 1) / (measured_workers - 1) if is_scaled else 1
     middle, low, high = (value / (value + growth * (1 - value)) for value in (found.median, found.low, found.high))
-    return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > nearest)
+    return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > measured_workers)
 
 
 def _rows_of(name: str) -> list[Measurement]:

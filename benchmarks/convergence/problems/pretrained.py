@@ -53,7 +53,7 @@ class _NextToken(nn.Module):
 
 @dataclass(frozen=True)
 class PretrainedMaskedLanguage(PretrainedLanguage):
-    """A BERT restores 15 % of the tokens of the same text."""
+    """Masked language modelling on the same text, with 15 % of the tokens masked."""
 
     def model(self) -> nn.Module:
         from transformers import AutoTokenizer, BertForMaskedLM

@@ -97,7 +97,7 @@ class MoreWords(Words):
 
 @dataclass(frozen=True)
 class LargeVocabulary(Words):
-    """A GPT of words with an untied output layer, as in Llama. Most words are in none of the batches of a step."""
+    """A GPT of words with an untied output layer, as in Llama. Most words don't occur in a given step."""
 
     vocabulary: int = 4096
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from relaxc.errors import ModelError
 from relaxc.plan.manifest import Manifest, ProgramPlan, TransferPlan
-from relaxc.plan.parameters import Parameter, assign, elements_before, should_match
+from relaxc.plan.parameters import Parameter, assign, elements_before, warns_if_unmatched
 from relaxc.plan.schedule.buckets import Bucket, make_buckets, stagger_offsets, with_grown_buckets
 from relaxc.plan.schedule.routes import Peers, PeerSchedule, on_routes
 from relaxc.plan.schedule.transfers import (
@@ -198,7 +198,7 @@ def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ..
 
 
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """The statements for a name or a role that govern none of the parameters. Other statements may govern none."""
+    """The statements for a name or a role that govern none of the parameters."""
     used = set(assign([body.selector for body in manifest.bodies], parameters))
     unused = (body for index, body in enumerate(manifest.bodies) if index not in used)
-    return [body.statement for body in unused if should_match(body.selector)]
+    return [body.statement for body in unused if warns_if_unmatched(body.selector)]

@@ -86,7 +86,7 @@ def _compare(network: str, steps: int | None, folder: Path) -> None:
         options = ["--report", str(report)]
     ddp = _run_while_building([*on_hosts, *training])
     autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
-    print("\nThe third run has a spec. With it, each worker steps alone, and averages its weights with its neighbours.")
+    print("\nThe third run is decentralized SGD on a ring. The demo compiles it from a spec of one line.")
     _run(["relaxc", "compile", SPEC, "-o", plan])
     compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
     print("\nThe last run is one host alone, with the same global batch.")
@@ -145,7 +145,7 @@ def summary(runs: Runs, steps_before_switch: int, has_links: bool) -> list[str]:
     loss = max(run.evaluations[-1].loss for run in runs)
     seconds = [_seconds_to(loss, run.evaluations) for run in runs]
     rows = {
-        "": ["DDP", "relaxc run", "compiled spec", "one host alone"],
+        "": ["DDP", "relaxc run", "ring spec", "one host alone"],
         **_switch_rows(runs.ddp, runs.autotuned, steps_before_switch),
         "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
@@ -167,7 +167,7 @@ def _speed_ups(ddp: float, autotuned: float, compiled: float, alone: float) -> l
     return [
         f"Under `relaxc run`, the script reached the same loss {ddp / autotuned:.1f} times as fast as with DDP,",
         f"and {alone / autotuned:.1f} times as fast as on one host alone.{verdict}",
-        f"With the compiled spec, it reached this loss {ddp / compiled:.1f} times as fast as with DDP.",
+        f"With the ring spec, it reached this loss {ddp / compiled:.1f} times as fast as with DDP.",
     ]
 
 

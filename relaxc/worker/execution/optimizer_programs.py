@@ -171,7 +171,7 @@ class OptimizerPrograms:
     def end_interrupted_step(self) -> None:
         """After a step that has failed or was aborted, run the kernels that follow it, without their exchanges.
 
-        During the step the lead of weight prediction and the weights of `late_updates` hold intermediate values.
+        During the step the offset of weight prediction and the weights of `late_updates` hold intermediate values.
         """
         if self.reached is not Reached.PRE_STEP_DONE:
             return

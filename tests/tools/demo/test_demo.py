@@ -31,14 +31,14 @@ def test_the_runs_are_compared_at_the_loss_that_all_have_reached() -> None:
     alone = ScriptOutput([3.0, 3.04], [Evaluation(80, 12.0, 2.2), Evaluation(120, 18.0, 2.0)])
     compiled = ScriptOutput([3.0, 3.02], [Evaluation(80, 4.0, 2.15), Evaluation(120, 6.0, 2.05)])
     assert "\n".join(summary(Runs(plain, relaxed, compiled, alone), 1, has_links=True)).splitlines() == [
-        "                                             DDP      relaxc run   compiled spec  one host alone",
+        "                                             DDP      relaxc run       ring spec  one host alone",
         "time of a step, at the end                200 ms           25 ms           20 ms           40 ms",
         "time to a held-out loss of 2.100          20.0 s          10.0 s           5.0 s          15.0 s",
         "final held-out loss                        2.000           2.100           2.050           2.000",
         "",
         "Under `relaxc run`, the script reached the same loss 2.0 times as fast as with DDP,",
         "and 1.5 times as fast as on one host alone.",
-        "With the compiled spec, it reached this loss 4.0 times as fast as with DDP.",
+        "With the ring spec, it reached this loss 4.0 times as fast as with DDP.",
     ]
 
 

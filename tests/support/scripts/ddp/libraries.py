@@ -19,14 +19,14 @@ ON_GPU = "TEST_GPU" in os.environ  # tests/gpu/run.py sets it
 
 def language_model():
     torch.manual_seed(0)
-    tokens = {"vocab_size": 32, "bos_token_id": 0, "eos_token_id": 0}
+    tokens = {"vocab_size": 256, "bos_token_id": 0, "eos_token_id": 0}  # late_updates treats it as a vocabulary
     return GPT2LMHeadModel(
         GPT2Config(**tokens, n_positions=8, n_embd=16, n_layer=1, n_head=2, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0)
     )
 
 
 def texts(count, seed=1):
-    """Random sequences of a quarter of the vocabulary, so that there is something to learn."""
+    """Random sequences of a few tokens, so that there is something to learn."""
     tokens = torch.randint(8, (count, 8), generator=torch.Generator().manual_seed(seed))
     return [{"input_ids": row, "labels": row} for row in tokens]
 
@@ -108,7 +108,7 @@ def with_lightning(resumes):
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_steps=STEPS, accumulate_grad_batches=MICRO_BATCHES,
         precision="bf16-mixed", enable_progress_bar=False, logger=False, enable_checkpointing=False,
-        use_distributed_sampler=False,
+        use_distributed_sampler=False, gradient_clip_val=1.0,
     )  # fmt: skip
     loader = DataLoader(TRAINING, ROWS, sampler=DistributedSampler(TRAINING, 2, trainer.global_rank, shuffle=False))
     trainer.fit(module := Module(), loader, DataLoader(texts(4), 4), ckpt_path=checkpoint if resumes else None)
