@@ -10,7 +10,7 @@ from html import unescape
 from pathlib import Path
 
 import pytest
-from invented_efficiencies import FOUR_BITS, invent
+from invented_efficiencies import DELAYED, FOUR_BITS, invent
 from sample_plans import profile_of
 
 from relaxc.cli import main, model_options
@@ -19,7 +19,7 @@ from relaxc.tools.page import LEFT, WIDTH
 FAMILIES = {
     "exact": "allreduce",
     "compressed": FOUR_BITS,
-    "delayed": "compress=4bit,delay=1",
+    "delayed": DELAYED,
     "local steps": "local_sgd",
     "DiLoCo": "relax updates { every = 10 }",
     "gossip": "dpsgd",

@@ -117,8 +117,9 @@ def steps_of_rows(rank: int, workers: int, spike: float) -> list[float]:
     return ((before - model.weight).view(128, 2, 16).mean((0, 2)) / (40 * RATE)).tolist()
 
 
-def test_rows_with_small_gradients_take_the_steps_of_the_other_rows(pool: Pool) -> None:
-    assert pool.run(steps_of_rows, 2, 1)[0] == pytest.approx([2**0.5] * 2, rel=0.3)
+def test_rows_whose_second_moment_rounds_to_0_take_no_huge_steps(pool: Pool) -> None:
+    large, small = pool.run(steps_of_rows, 2, 1)[0]
+    assert large == pytest.approx(2**0.5, rel=0.05) and large <= small < 1.5 * large
 
 
 def test_a_gradient_spike_does_not_stop_the_vocabulary(pool: Pool) -> None:

@@ -28,7 +28,7 @@ def train_and_resume(library: str, spec: str | None, folder: Path, imports: Sequ
         output = output_of(start("-m", "relaxc", "run", *(["--spec", spec] if spec else []), "--", *command))
     losses, of_rank_1 = (json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2))
     assert losses == pytest.approx(of_rank_1, rel=NOISE if spec == "late_updates" else 0, abs=0)
-    assert losses["uninterrupted"] < 0.98 * losses["untrained"], losses
+    assert losses["uninterrupted"] < losses["untrained"] - 0.07, losses
     assert losses["resumed"] == pytest.approx(losses["uninterrupted"], rel=NOISE), losses
     assert output.count("step 15: the plan resumes from the loaded state") == bool(spec), output
     assert "starts anew" not in output and "no effect" not in output, output

@@ -26,8 +26,6 @@ from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from relaxc.plan.manifest import ModelTrace
-from relaxc.predict.ranking import manifest_of
-from relaxc.predict.simulator.programs import periods
 
 RESULTS = TIMES
 TIMED = (
@@ -96,7 +94,7 @@ def _row_of_spec(spec: str, network: Network) -> Row:
 
 def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
     """Return the mean seconds of a step with a spec, over whole periods after the first exchange."""
-    period = math.lcm(*(each for program in manifest_of(spec).programs for each in periods(program, cluster.hosts)))
+    period = timing.period_of(spec, cluster.hosts)
 
     def on_worker() -> Row:
         loop = EmulatedLoop(layers, cluster.seconds, scale)

@@ -6,6 +6,7 @@ needs only a small part of a core. The launches of kernels on a real GPU are not
 matrices are.
 """
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -24,6 +25,8 @@ from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
 from relaxc.plan.manifest import Manifest, ModelTrace
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.simulator.programs import periods
 
 SCALE = 64
 ROUNDS = 3
@@ -118,9 +121,15 @@ def _in_turns(cluster: Cluster, methods: Mapping[str, Method], scale: int) -> Ro
 
 def _turn(step: Step, spec: str) -> float:
     """Return the mean seconds of a step. The first steps fill the delays, and open the window of TCP."""
-    warm_up, timed = (1, 1) if spec in (DDP, "bf16") else (3, 4)  # 4 is a multiple of each period
+    warm_up, timed = (1, 1) if spec in (DDP, "bf16") else (3, math.lcm(4, period_of(spec, dist.get_world_size())))
     dist.barrier()
     return mean_seconds(step, warm_up, timed)
+
+
+def period_of(spec: str, workers: int) -> int:
+    """Return the number of steps after which the exchanges of a spec repeat."""
+    programs = () if spec == NO_EXCHANGE else manifest_of(spec).programs
+    return math.lcm(*(period for program in programs for period in periods(program, workers)))
 
 
 def mean_seconds(step: Step, warm_up: int, timed: int) -> float:

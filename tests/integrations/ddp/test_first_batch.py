@@ -234,13 +234,14 @@ def test_an_early_attach_needs_a_sample_and_a_closure_does_not(pool: Pool) -> No
 
 
 def resumed(rank: int, _workers: int, spec: str) -> None:
+    """The last layer is registered last, so that it has the role `output` with and without a trace."""
     with tracing():
-        whole, optimizer = wrap(Shuffled("bca"), spec, sample=ModelTrace(is_observed=True))  # keeps its first order
+        whole, optimizer = wrap(Shuffled("bac"), spec, sample=ModelTrace(is_observed=True))  # keeps its first order
         train(whole, optimizer, rank, range(3))
     saved = copy.deepcopy((whole.module.state_dict(), whole.relaxed.state_dict(), optimizer.state_dict()))
     train(whole, optimizer, rank, range(3, 6))
     with tracing():
-        model, optimizer = wrap(Shuffled("bca"), spec, sample=torch.ones(1, WIDTH))
+        model, optimizer = wrap(Shuffled("bac"), spec, sample=torch.ones(1, WIDTH))
         model.attach()
     model.module.load_state_dict(saved[0])
     model.relaxed.load_state_dict(saved[1])

@@ -21,6 +21,10 @@ CODE = 0.5 + 2 / 32
 """The bytes of an element in 4 bits, with a scale of 2 bytes for 32 elements."""
 SAVE_A_TENSOR = {"d2", "dcd_psgd", "des_loc", "ecd_psgd", "osgp", "parallel_choco", "sgp", "zero_one_adam"}
 """Algorithms that read a tensor after it was overwritten, such as the weights from before the optimizer's step."""
+SAVED_FRACTION = dict.fromkeys([*SAVE_A_TENSOR, "late_vocabulary"], 1.0) | dict.fromkeys(
+    ["late_updates", "late_signs"], sum(p.elements for p in GPT2[:2]) / sum(p.elements for p in GPT2)
+)
+"""The fraction of GPT-2's elements that a spec saves. Two specs save only the two embeddings."""
 WHOLE_TENSORS = {"bagua_minmax", "dgc", "powersgd_plus", "terngrad", "topk"}
 """Specs whose scratch is several times the largest tensor: for an SVD, or for a codec of which `relaxc check` warns."""
 
@@ -54,7 +58,7 @@ def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(n
     _states, _in_flight, saved, workspace, _total = count(name, workers)
     assert workspace <= 2 or name in WHOLE_TENSORS
     has_factors = "@" in (folder("specs") / f"{name}.relax").read_text()
-    assert saved < 1.5 if has_factors else saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
+    assert saved < 1.5 if has_factors else saved == pytest.approx(4 * SAVED_FRACTION.get(name, 0), abs=0.01)
 
 
 @pytest.mark.parametrize("spec", [QUANTIZED, MATRIX_SPECS["in place"]])
