@@ -37,7 +37,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
         "three_bits",
         LATE,
         "compress=4bit,delay=1",
-        "late_updates",
+        "relax with late_updates",
         "relax updates { every = 2 }",
         "relax updates { every = 2, compress = 4bit }",
         STREAMING,
@@ -52,6 +52,13 @@ def test_the_count_agrees_with_the_allocator(pool: Pool, spec: str) -> None:
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "")
     peak, _ = pool.run(measured, 2, spec)[0]
     assert bytes_per_parameter(manifest, MODEL, 2)[-1] == pytest.approx(peak, rel=0.1)
+
+
+def test_a_state_that_the_optimizer_lacks_costs_one_tensor_of_zeros(pool: Pool) -> None:
+    """The kernels of `late_vocabulary` read the second moment piece by piece, and the test's optimizer has none."""
+    manifest = pipeline.manifest_of(pipeline.read_spec("late_vocabulary"), {}, "")
+    peak, _ = pool.run(measured, 2, "late_vocabulary")[0]
+    assert peak <= 1.1 * bytes_per_parameter(manifest, MODEL, 2)[-1] + 4
 
 
 def test_activations_can_use_the_memory_of_an_exchange_that_has_ended(pool: Pool) -> None:

@@ -111,6 +111,8 @@ class BoundBucket:
     """The copies in CPU memory that the kernels work on, if this worker offloads."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
     """The compression errors of each compressed transfer that has been bound, by the transfer's index."""
+    optimizer_states: dict[tuple[Operand, int], torch.Tensor] = field(default_factory=dict)
+    """The optimizer's states that have been bound, by operand and parameter. See `for_kernel`."""
 
     @cached_property
     def index(self) -> int:
@@ -143,6 +145,14 @@ class BoundBucket:
         """The fused kernels that read states of the optimizer. Any step may replace these tensors."""
         operands = (self.typed_kernel(kernel).operands for kernel in self.program.fused_kernels)
         return {n for n, each in enumerate(operands) if any(o.kind == OperandKind.OPTIMIZER for o in each)}
+
+    def for_kernel(self, kernel: int) -> BoundBucket:
+        """Return the bucket with which to bind the calls of one run of a fused kernel.
+
+        An optimizer's state may need a converted copy, or zeros in its place. All calls of the run share this tensor,
+        and it is freed with them.
+        """
+        return replace(self, optimizer_states={}) if kernel in self.optimizer_readers else self
 
     def typed_kernel(self, fused_kernel: FusedKernelPlan) -> KernelPlan:
         """Return the variant of a fused kernel for the dtype of this bucket."""
@@ -211,7 +221,9 @@ class BoundBucket:
         if operand in (WEIGHT, GRAD):
             return native.Operand("weight" if operand == WEIGHT else "gradient", source, written=operand in written)
         if operand.kind == OperandKind.OPTIMIZER:
-            return native.Operand("buffer", self.optimizer_state(operand, range.parameter), range.first)
+            if (key := (operand, range.parameter)) not in self.optimizer_states:
+                self.optimizer_states[key] = self.optimizer_state(*key)
+            return native.Operand("buffer", self.optimizer_states[key], range.first)
         if operand == RESIDUAL:
             assert encoded is not None
             return self.buffer_operand(self.memory.residuals[encoded].worker, range.parameter, range.first)

@@ -163,10 +163,11 @@ class TransferCache:
         """Decode a result chunk by chunk. After each chunk, yield the call of the fused kernel that reads it."""
         transfer, iteration = self._encoded[bucket.index, index, versions[Operand.buffer(index)]]
         key = (kernel, *sorted(versions.items()))
-        if key not in transfer.by_chunk or kernel in bucket.optimizer_readers:
-            decodes = transfer.schedule.decodes
-            transfer.by_chunk[key] = chunk_calls(bucket, kernel, versions, index, decodes, transfer.messages)
-        bound = transfer.by_chunk[key]
+        bound = transfer.by_chunk.get(key) or chunk_calls(
+            bucket.for_kernel(kernel), kernel, versions, index, transfer.schedule.decodes, transfer.messages
+        )
+        if kernel not in bucket.optimizer_readers:
+            transfer.by_chunk[key] = bound
         allocate(bound.decoded)
         for decode, read in bound.calls:
             self._engine.run([decode], iteration, [], list(transfer.peers.weights) or None)
@@ -230,11 +231,13 @@ class TransferCache:
         transfer = self._active[bucket.index, index, version][1]
         encodes = bucket.program.fused_kernels[kernel].encodes is not None
         key = (kernel, *versions.values())
-        if key not in transfer.calls or kernel in bucket.optimizer_readers:
-            make = self._encode if encodes else self._decode
+        if (bound := transfer.calls.get(key)) is None:
+            make, of_run = self._encode if encodes else self._decode, bucket.for_kernel(kernel)
             calls = transfer.schedule.encodes if encodes else transfer.schedule.decodes
-            transfer.calls[key] = [make(bucket, kernel, transfer, versions, call) for call in calls]
-        return transfer.calls[key], None if encodes else list(transfer.peers.weights) or None
+            bound = [make(of_run, kernel, transfer, versions, call) for call in calls]
+        if kernel not in bucket.optimizer_readers:
+            transfer.calls[key] = bound
+        return bound, None if encodes else list(transfer.peers.weights) or None
 
     @staticmethod
     def _encode(

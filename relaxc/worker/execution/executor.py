@@ -248,7 +248,9 @@ class Executor:
 
     def _plain_calls(self, bucket: BoundBucket, operation: BoundOperation) -> list[native.Call]:
         key = (bucket.index, operation.key)
-        calls = self._calls.get(key) or plain_calls(bucket, operation.number, operation.versions)
+        calls = self._calls.get(key) or plain_calls(
+            bucket.for_kernel(operation.number), operation.number, operation.versions
+        )
         if operation.number not in bucket.optimizer_readers:
             self._calls[key] = calls
         return calls
