@@ -60,7 +60,7 @@ def _common_basis(specs: Sequence[str], column: str) -> str:
 
 def choices() -> str:
     """Return the README's table of the spec for each situation, with its bytes and its additional steps."""
-    situations = {COARSEST: "first", **RECOMMENDED}
+    situations = {COARSEST: "as the first choice", **RECOMMENDED}
     columns = ("short runs", "long runs", "16 workers")
 
     def extra_steps(spec: str, column: str) -> str:
