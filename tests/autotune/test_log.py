@@ -24,6 +24,7 @@ from relaxc.autotune import preparer
 from relaxc.autotune.summary import describe
 from relaxc.autotune.traffic import ReplicaLayout
 from relaxc.integrations.ddp.wrapper import model_of
+from relaxc.predict import efficiency
 
 SWITCH = (
     r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
@@ -32,9 +33,10 @@ SWITCH = (
 KEEPS = (
     r"the run keeps (\w+): a step takes .* with \1, and took .* with torch's DDP. Add `--spec \1` to repeat this choice"
 )
+SHIPPED = efficiency.shipped
 SUGGESTION = (
     r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*\. "
-    r"This estimate uses a median statistical efficiency of [\d.]+ on \d+ tasks of .* steps with 2 workers"
+    r"This estimate uses a median statistical efficiency of [\d.]+ on \d+ tasks of .* steps with \d workers"
 )
 
 
@@ -45,6 +47,8 @@ class OwnOptimizer(torch.optim.SGD):
 def lines_of_a_run(rank: int, workers: int, hosts: str, wait: float, case: str = "") -> list[str]:
     latency = wait / 2 if case == "latency" else 50e-6
     with simulated_link(hosts, wait, plans=BOTH_PLANS, latency=latency) as link:
+        if case == "measured efficiencies":
+            efficiency.shipped = SHIPPED  # The link restores this attribute at its end.
         model = relaxc.DistributedDataParallel(loops.mlp())
         trained = model.module[2:] if case == "a part of the model" else model
         optimizer = OwnOptimizer(model.parameters()) if case == "own optimizer" else loops.sgd(trained)
@@ -65,6 +69,11 @@ def test_a_switch_takes_two_lines(pool: Pool, hosts: str, wait: float, plan: str
 
 def test_one_further_line_names_much_faster_local_steps(pool: Pool) -> None:
     assert_lines(pool.run(lines_of_a_run, 2, "ab", 10 * SLOW_LINK)[0], SWITCH, KEEPS, SUGGESTION)
+
+
+def test_the_advice_has_the_efficiency_for_the_workers_of_the_run(pool: Pool) -> None:
+    *_, advice = pool.run(lines_of_a_run, 2, "ab", 10 * SLOW_LINK, "measured efficiencies")[0]
+    assert re.fullmatch(SUGGESTION, advice) and advice.endswith("with 2 workers")
 
 
 @pytest.mark.parametrize(("hosts", "case"), [("aa", ""), ("ab", "own optimizer"), ("ab", "a part of the model")])

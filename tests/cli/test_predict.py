@@ -11,8 +11,10 @@ from invented_efficiencies import invent
 from sample_plans import profile_of
 
 from relaxc.cli import main
+from relaxc.predict import efficiency
 from relaxc.predict.script_profile import ScriptProfile
 
+SHIPPED = efficiency.shipped
 Predict = Callable[..., str]
 PROFILE = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
 
@@ -135,3 +137,13 @@ def test_options_that_do_not_fit_together_are_refused(
 ) -> None:
     assert main.status(["predict", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("hosts", "workers"), [(2, 2), (16, 16), (20, 16)])
+def test_the_efficiencies_are_for_the_number_of_hosts(
+    predict: Predict, monkeypatch: pytest.MonkeyPatch, hosts: int, workers: int
+) -> None:
+    monkeypatch.setattr(efficiency, "shipped", SHIPPED)
+    text = prose(predict("--network", "5Mbps, 1ms", workers=hosts))
+    assert f"steps with {workers} workers (late_updates, late_signs, one host alone)" in text
+    assert ("is extrapolated" in text) == (hosts > workers)

@@ -158,7 +158,8 @@ def test_more_workers_than_were_measured_lower_the_efficiency_of_local_steps(mon
 
 
 def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
-    assert predict_plan("", manifest_of("late_signs"), target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
+    manifest = manifest_of("relax with late_updates")
+    assert predict_plan("", manifest, target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
 
 
 def test_a_large_model_is_predicted_with_few_pieces() -> None:
