@@ -83,7 +83,7 @@ class Efficiency(NamedTuple):
 
     @property
     def with_basis(self) -> str:
-        """A text such as "0.98 (0.95 to 1.00) on 19 tasks of 24 to 320 steps with 4 workers"."""
+        """A text such as "0.99 (0.95 to 1.00) on 21 tasks of 24 to 320 steps with 4 workers"."""
         return f"{self} on {self.basis}" if self.basis else str(self)
 
 
