@@ -164,7 +164,7 @@ def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> fl
 
 def efficiency_of(candidate: Candidate | None, workers: int) -> Efficiency:
     """Return a candidate's efficiency with this number of workers. torch's own exchange has 1."""
-    found = candidate and for_workers(candidate.spec, workers, keeps_replicas_equal=not candidate.has_local_steps)
+    found = candidate and for_workers(candidate.spec, workers, depends_on_workers=candidate.has_local_steps)
     return found or Efficiency(1.0, 1.0, 1.0)
 
 

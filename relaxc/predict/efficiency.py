@@ -109,30 +109,30 @@ def measured(name: str) -> Efficiency | None:
     return summarize([row for row in _rows_of(name) if row.workers == WORKERS])
 
 
-def for_workers(name: str, workers: int, keeps_replicas_equal: bool) -> Efficiency | None:
+def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency | None:
     """Return the efficiency that a run can expect, or None if the spec was not measured.
 
     The figure comes from the tasks with this number of workers, or else with the next higher or the highest number.
 
-    - If the replicas stay equal, the number of workers matters little. So the long runs are always included.
-    - With local steps and more workers than were measured, the additional steps are assumed to grow with the number of
+    - If the number of workers matters little, the long runs are always included.
+    - Otherwise, with more workers than were measured, the additional steps are assumed to grow with the number of
       other workers. So if 16 workers need 20 % more steps than DDP, 31 workers need 40 % more.
     - ALONE is scaled in the same way, but also to fewer workers.
 
     Args:
         name: The name of the spec in the table, or ALONE.
         workers: The run's number of workers. A host that acts as one worker counts once.
-        keeps_replicas_equal: Whether all workers have the same weights after each step.
+        depends_on_workers: Whether the efficiency falls with more workers, as with local steps or a low rank.
     """
     if name == DDP or (name != ALONE and workers == 1):
         return Efficiency(1.0, 1.0, 1.0)
     counts = [each.basis.most_workers for each in all_measured(name) if each.basis]
     measured_workers = min((count for count in counts if count >= workers), default=max(counts, default=0))
-    always = ("long",) if keeps_replicas_equal else ()
+    always = () if depends_on_workers else ("long",)
     rows = [row for row in _rows_of(name) if row.workers == measured_workers or row.suite in always]
     if (found := summarize(rows)) is None:
         return None
-    is_scaled = name == ALONE or (workers > measured_workers and not keeps_replicas_equal)
+    is_scaled = name == ALONE or (workers > measured_workers and depends_on_workers)
     growth = (workers - 1) / (measured_workers - 1) if is_scaled else 1
     middle, low, high = (value / (value + growth * (1 - value)) for value in (found.median, found.low, found.high))
     return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > measured_workers)

@@ -154,7 +154,7 @@ def rank(target: Target) -> Ranking:
         'two_bits'
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
-    of_one_host = for_workers(ALONE, target.hosts, keeps_replicas_equal=False) if target.hosts > 1 else None
+    of_one_host = for_workers(ALONE, target.hosts, depends_on_workers=True) if target.hosts > 1 else None
     alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
     return Ranking(plans, alone, _autotuned_spec(plans, target))
 
@@ -204,8 +204,8 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
     memory = planned_memory(
         manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
     ).total
-    is_known = not manifest.has_asynchronous_exchanges
-    efficiency = for_workers(spec, workers, manifest.keeps_replicas_equal) if is_known else None
+    depends_on_workers = manifest.has_matrices or not manifest.keeps_replicas_equal
+    efficiency = None if manifest.has_asynchronous_exchanges else for_workers(spec, workers, depends_on_workers)
     return Prediction(spec, step, sent, fraction, memory, workers, efficiency)
 
 

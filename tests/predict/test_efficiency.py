@@ -55,9 +55,9 @@ def test_the_autotuner_counts_the_long_tasks_for_any_number_of_workers(workers: 
 
 
 def test_one_host_alone_is_scaled_to_fewer_workers() -> None:
-    assert for_workers(ALONE, 6, keeps_replicas_equal=False).median == pytest.approx(1 / (1 + 0.25 * 5 / 15))
+    assert for_workers(ALONE, 6, depends_on_workers=True).median == pytest.approx(1 / (1 + 0.25 * 5 / 15))
 
 
 def test_untuned_runs_of_one_task_give_no_efficiency_and_change_no_other() -> None:
-    assert measured("diloco") is None and for_workers("diloco", 4, keeps_replicas_equal=False) is None
+    assert measured("diloco") is None and for_workers("diloco", 4, depends_on_workers=True) is None
     assert measured(ALONE).low == 0.6

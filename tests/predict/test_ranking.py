@@ -157,6 +157,11 @@ def test_more_workers_than_were_measured_lower_the_efficiency_of_local_steps(mon
     assert predicted("local_sgd", 16, 4).with_basis == "0.80 (0.50 to 1.00) on 3 tasks of 100 steps with 4 workers"
 
 
+def test_the_long_runs_with_4_workers_do_not_raise_the_efficiency_of_a_low_rank_with_16() -> None:
+    basis = predict_plan("low_rank", manifest_of("low_rank"), target("1Gbps", workers=16)).efficiency.basis
+    assert basis.fewest_workers == 16
+
+
 def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
     manifest = manifest_of("relax with late_updates")
     assert predict_plan("", manifest, target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
