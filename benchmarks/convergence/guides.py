@@ -83,8 +83,11 @@ The short runs are {short}, and the long runs {long}. The last column covers {ma
 def _missed_bars() -> str:
     """Return a paragraph with the missed targets for long runs and 16 workers, or "" if none is missed."""
     missed = [bar.target for bar in bars_at_scale(SavedRuns(minutes=0)) if not bar.target.reached]
-    figures = "; ".join(f"{each.name} is {each.measured:.2f} (target {each.bound:.2f})" for each in missed)
-    return f"\n\nBelow our targets are these statistical efficiencies. {figures}." if missed else ""
+    sentences = (
+        f"{each.name.replace(': ', ' misses a target: its ')} is {each.measured:.3f} instead of {each.bound:.2f}."
+        for each in missed
+    )
+    return "\n\n" + " ".join(sentences) if missed else ""
 
 
 def plans() -> str:
