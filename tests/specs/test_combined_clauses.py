@@ -176,9 +176,9 @@ def test_a_width_stands_for_a_codec_of_the_library(line: str, same: str) -> None
 
 
 def test_an_algorithm_keeps_a_written_period_and_warns_of_it() -> None:
-    assert "RX0330" in [
-        warning.code for warning in compiled("relax with late_updates { period = 4, late = 8 }").warnings
-    ]
+    body = "step every period { let change = mean(weight) - weight after late { weight += change } }"
+    spec = f"algorithm rounds(period = 16, late = 8) {{ {body} }}\nrelax with rounds {{ period = 4 }}"
+    assert "RX0330" in [warning.code for warning in compiled(spec).warnings]
 
 
 @pytest.mark.parametrize(
