@@ -76,7 +76,7 @@ def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str,
     assert float(second) == pytest.approx(float(first), abs=0.05)
     assert float(alone) == pytest.approx(float(first), abs=0.002), "one host alone has DDP's global batch"
     assert f"\n{SCRIPT}\n" in output
-    assert "kernels.cu" in output and "each worker has its own weights" in log
+    assert "in C++ and CUDA" in output and "each worker has its own weights" in log
     return re.findall(r"^\$ (.*)", re.sub(r"\S*relaxc-demo-\w+/", "", output), re.MULTILINE), output, log
 
 
