@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from relaxc.version import __version__
+
 Row = dict[str, Any]
-"""The settings of a run together with its measured values, and the `commit` at which it was measured."""
+"""The settings of a run together with its measured values, and the `version` and the `commit` of the measurement."""
 
 
 def commit_of(folder: Path) -> str | None:
@@ -68,7 +70,7 @@ class Results:
         """Return the saved run with these settings. If there is none, call `run` first and save its values."""
         if not self.rows(**settings):
             commit = commit_of(Path(__file__).parent)
-            row = {**settings, **run(), "commit": commit}
+            row = {**settings, **run(), "version": __version__, "commit": commit}
             with self.path.open("a") as file:
                 file.write(json.dumps(row) + "\n")
             print({name: value for name, value in row.items() if not isinstance(value, list)}, flush=True)

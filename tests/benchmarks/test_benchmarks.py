@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import relaxc
 from benchmarks import publish
 from benchmarks.support import plots
 from benchmarks.support.results import Results, commit_of
@@ -113,7 +114,8 @@ def test_an_interrupted_benchmark_continues_with_the_next_run(tmp_path: Path) ->
         results.measure(lambda: {"seconds": 1 / 0}, workers=4)
     rows = [results.measure(lambda: {"seconds": 5}, workers=workers) for workers in (2, 4)]
     expected = [{"workers": 2, "seconds": 1}, {"workers": 4, "seconds": 5}]
-    assert rows == results.rows() == [row | {"commit": commit_of(BENCHMARKS)} for row in expected]
+    origin = {"version": relaxc.__version__, "commit": commit_of(BENCHMARKS)}
+    assert rows == results.rows() == [row | origin for row in expected]
 
 
 def test_the_commit_of_a_result_is_marked_if_the_code_has_changes(tmp_path: Path) -> None:
