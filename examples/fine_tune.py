@@ -9,6 +9,7 @@ $ relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.
 """
 
 import argparse
+import math
 import os
 import resource
 import time
@@ -17,7 +18,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from accelerate import DDPCommunicationHookType
+from accelerate import DDPCommunicationHookType, DistributedDataParallelKwargs
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -29,6 +30,9 @@ from transformers import (
     default_data_collator,
 )
 
+HOOKS = {"fp16": DDPCommunicationHookType.FP16, "powersgd": DDPCommunicationHookType.POWER_SGD}
+POWERSGD = {"matrix_approximation_rank": 32, "start_powerSGD_iter": 2}
+
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -37,13 +41,15 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--output", default="fine-tuned", help="the folder for the trained model")
     parser.add_argument("--steps", type=int, default=36)
     parser.add_argument("--seconds", type=float, help="stop at the first evaluation after this much training time")
+    parser.add_argument("--target-loss", type=float, help="stop at the first evaluation that reaches this loss")
     parser.add_argument("--backend", choices=["nccl", "gloo"], help="default: nccl on GPUs, and gloo on CPUs")
-    parser.add_argument("--fp16-hook", action="store_true", help="use DDP's fp16 compression hook")
+    parser.add_argument("--hook", choices=HOOKS, help="use one of DDP's compression hooks; PowerSGD has the rank 32")
     parser.add_argument("--batch", type=int, default=2, help="the batch size per worker, in sequences")
     parser.add_argument("--length", type=int, default=64, help="the sequence length, in tokens")
     parser.add_argument("--learning-rate", type=float, default=1e-4)
     parser.add_argument("--held-out", type=int, default=24, help="the size of the validation set, in sequences")
     parser.add_argument("--evaluate-every", type=int, default=4, help="steps between two evaluations")
+    parser.add_argument("--evaluate-from", type=int, default=0, help="skip the evaluations between step 0 and this one")
     return parser.parse_args()
 
 
@@ -77,8 +83,8 @@ class Progress(TrainerCallback):
     clock is paused.
     """
 
-    def __init__(self, held_out: tuple[torch.Tensor, ...], every: int, most_seconds: float | None) -> None:
-        self.held_out, self.every, self.most_seconds = held_out, every, most_seconds
+    def __init__(self, held_out: tuple[torch.Tensor, ...], arguments: argparse.Namespace) -> None:
+        self.held_out, self.arguments = held_out, arguments
         self.seconds, self.resumed = 0.0, 0.0
 
     def start_clock(self) -> None:
@@ -86,31 +92,46 @@ class Progress(TrainerCallback):
             dist.barrier()
         self.resumed = time.perf_counter()
 
-    def is_time_over(self, device: torch.device) -> bool:
-        """Whether the training should end. The clock of rank 0 decides for all workers."""
-        if self.most_seconds is None:
-            return False
-        seconds = torch.tensor(self.seconds, device=device)
+    def evaluates(self, state: TrainerState) -> bool:
+        step = state.global_step
+        is_due = step >= self.arguments.evaluate_from and step % self.arguments.evaluate_every == 0
+        return is_due or step in (0, state.max_steps)
+
+    def should_stop(self, loss: float, device: torch.device) -> bool:
+        """Whether the time is over or the target is reached. Rank 0 decides for all workers."""
+        most_seconds, target = self.arguments.seconds, self.arguments.target_loss
+        stops = (most_seconds is not None and self.seconds > most_seconds) or (target is not None and loss <= target)
+        decision = torch.tensor(int(stops), device=device)
         if dist.is_initialized():
-            dist.broadcast(seconds, 0)
-        return seconds.item() > self.most_seconds
+            dist.broadcast(decision, 0)
+        return bool(decision)
 
     def on_step_end(self, _options: object, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
-        model = objects["model"]
-        evaluates = state.global_step % self.every == 0 or state.global_step == state.max_steps
+        model, loss = objects["model"], math.inf
         if model.device.type == "cuda":
             torch.cuda.current_stream().synchronize()
         seconds = self.seconds + time.perf_counter() - self.resumed
         if state.is_world_process_zero:
             line = f"step {state.global_step}: {seconds:.2f} s, peak memory {peak_gigabytes(model.device):.2f} GB"
-            print(line + (f", held-out loss {mean_loss(model, self.held_out):.4f}" if evaluates else ""), flush=True)
-        if evaluates:
+            if self.evaluates(state):
+                loss = mean_loss(model, self.held_out)
+                line += f", held-out loss {loss:.4f}"
+            print(line, flush=True)
+        if self.evaluates(state):
             self.seconds = seconds
-            if state.global_step and self.is_time_over(model.device):
+            if state.global_step and self.should_stop(loss, model.device):
                 control.should_training_stop = True
             self.start_clock()
 
     on_train_begin = on_step_end
+
+
+def use_hook(ddp_options: DistributedDataParallelKwargs, hook: str, backend: str) -> None:
+    ddp_options.comm_hook = HOOKS[hook]
+    if hook == "powersgd":
+        ddp_options.comm_state_option = POWERSGD
+        if backend == "gloo":  # With several buckets, the workers would start their all-reduces in different orders.
+            ddp_options.bucket_cap_mb = 1 << 20
 
 
 def train(arguments: argparse.Namespace) -> None:
@@ -127,11 +148,11 @@ def train(arguments: argparse.Namespace) -> None:
     tokens = tokenizer(arguments.text.read_text(encoding="utf-8"), verbose=False)["input_ids"]
     sequences = shuffled_sequences(tokens, arguments.length)
     held_out = sequences[: arguments.held_out].split(arguments.batch)
-    progress = Progress(held_out, arguments.evaluate_every, arguments.seconds)
+    progress = Progress(held_out, arguments)
     training = [{"input_ids": row, "labels": row} for row in sequences[arguments.held_out :]]
     trainer = Trainer(model, options, default_data_collator, training, processing_class=tokenizer, callbacks=[progress])
-    if arguments.fp16_hook:
-        trainer.accelerator.ddp_handler.comm_hook = DDPCommunicationHookType.FP16
+    if arguments.hook:
+        use_hook(trainer.accelerator.ddp_handler, arguments.hook, backend)
     progress.start_clock()
     trainer.train()
     trainer.save_model()

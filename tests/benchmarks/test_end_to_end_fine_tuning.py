@@ -13,7 +13,7 @@ import torch
 from torchrun import GPT2, output_of, start
 
 from benchmarks.end_to_end.fine_tuning import report
-from benchmarks.end_to_end.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, METHODS, SETTING
+from benchmarks.end_to_end.fine_tuning.study import ALONE, DEFAULT, FP16_HOOK, RESULTS, SETTING, runs
 from benchmarks.end_to_end.fine_tuning.training import EXAMPLE, fine_tune, steps_in
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
@@ -65,15 +65,18 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_only_the_usual
 
 
 @pytest.mark.slow
-def test_the_example_ends_at_the_first_evaluation_after_its_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("options", "last"), [(["--seconds=0"], 4), (["--target-loss=100", "--evaluate-from=5", "--hook=powersgd"], 8)]
+)
+def test_the_example_ends_at_the_first_evaluation_after_its_time_or_at_its_target(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], last: int
 ) -> None:
     pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
     save_tiny_model(tmp_path / "tiny")
     Path("text.txt").write_text(" ".join(WORDS * 40))
-    output = output_of(start("-c", LAUNCHER, str(EXAMPLE), "tiny", "text.txt", "--length=8", "--seconds=0"))
-    assert [step.number for step in steps_in(output.splitlines())][-1] == 4, output
+    output = output_of(start("-c", LAUNCHER, str(EXAMPLE), "tiny", "text.txt", "--length=8", *options))
+    assert [step.number for step in steps_in(output.splitlines())][-1] == last, output
 
 
 def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
@@ -88,22 +91,29 @@ def test_one_host_alone_has_the_global_batch_and_the_hook_halves_the_bytes(tmp_p
             pytest.skip(trial.reason or "each host needs its own core")
     save_tiny_model(model := tmp_path / "tiny")
     (text := tmp_path / "text.txt").write_text(" ".join(WORDS * 40))
-    setting = SETTING._replace(steps=10, length=8)
+    setting = SETTING._replace(most_steps=10, target=0, length=8)
     alone, hook = (fine_tune(method, setting, str(model), text) for method in (ALONE, FP16_HOOK))
-    assert alone["last_loss"] == pytest.approx(hook["last_loss"], abs=0.005)
+    assert alone["losses"][-1] == pytest.approx(hook["losses"][-1], abs=0.005)
     weights = (model / "model.safetensors").stat().st_size / 1e6
-    broadcast_and_steps = weights + setting.steps * weights / 2
+    broadcast_and_steps = weights + setting.most_steps * weights / 2
     assert alone["megabytes"] == 0 and hook["megabytes"] == pytest.approx(broadcast_and_steps, rel=0.2)
 
 
 def test_the_limits_of_one_host_alone_follow_from_the_times(monkeypatch: pytest.MonkeyPatch) -> None:
     # The default computes for 100 s, and adds 50 s. At half of the rate, its bytes take another 50 s.
-    runs = {ALONE: {"seconds": [200]}, DEFAULT: {"seconds": [150], "megabytes": 50 * SETTING.mbit / 8}}
-    monkeypatch.setattr(report, "run_of", runs.get)
+    monkeypatch.setattr(report, "seconds", {ALONE: 200, DEFAULT: 150}.get)
+    monkeypatch.setattr(report, "megabytes", {DEFAULT: 50 * SETTING.mbit / 8}.get)
     assert (report.break_even_tokens(), report.break_even_mbit()) == (report.TOKENS / 2, SETTING.mbit / 2)
 
 
-def test_the_saved_runs_start_with_the_same_model_and_name_their_commit() -> None:
-    for run in map(report.run_of, METHODS):
-        assert run["first_loss"] == pytest.approx(report.run_of(DDP)["first_loss"], abs=1e-3)
-        assert run["commit"] and len(run["seconds"]) == SETTING.steps + 1
+def test_the_time_to_the_target_lies_between_two_steps_and_a_run_that_misses_it_has_none() -> None:
+    run = {"method": "DDP", "target": 3.5, "seconds": [0, 10, 20, 30], "losses": [[0, 5], [2, 4], [3, 2]]}
+    assert report.at_target(run) == (2.25, 22.5)
+    for losses in ([[0, 5], [2, 4], [3, 3.6]], [[0, 5], [3, 2]]):
+        with pytest.raises(ValueError, match="did not cross the target"):
+            report.at_target(run | {"losses": losses})
+
+
+def test_each_run_is_saved_and_starts_with_the_same_model() -> None:
+    saved = [RESULTS.one(method=method, round=number) for method, number in runs()]
+    assert all(run["losses"][0] == pytest.approx(saved[0]["losses"][0], abs=1e-3) for run in saved)

@@ -1,6 +1,6 @@
-"""Fine-tunes distilgpt2 in five ways, one after the other, and writes the results into the documents.
+"""Fine-tunes distilgpt2 in seven ways, one after the other, and writes the results into the documents.
 
-The study takes about 25 minutes on a quiet machine with two cores. It needs root or user namespaces, the extra
+The study takes about two hours on a quiet machine with two cores. It needs root or user namespaces, the extra
 `transformers`, and Debian's package dict-gcide. It downloads the model.
 """
 
@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from huggingface_hub import snapshot_download
 
 import relaxc
-from benchmarks.end_to_end.fine_tuning.study import METHODS, RESULTS, SETTING
+from benchmarks.end_to_end.fine_tuning.study import RESULTS, SETTING, runs
 from benchmarks.end_to_end.fine_tuning.training import fine_tune
 from benchmarks.publish import publish
 from benchmarks.support.data import DICTIONARY, read
@@ -29,6 +29,7 @@ def dictionary_text() -> str:
 def compile_plans() -> None:
     """Put the runtime and the kernels into the cache, so that no timed run waits for the compiler."""
     relaxc.compile("late_updates")
+    relaxc.compile("low_rank")
     build_default_plans()
 
 
@@ -46,6 +47,6 @@ def measure(method: str) -> Row:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parse_arguments(parser, RESULTS)
-    for method in METHODS:
-        RESULTS.measure(partial(measure, method), method=method, **SETTING._asdict())
+    for method, number in runs():
+        RESULTS.measure(partial(measure, method), method=method, round=number, **SETTING._asdict())
     publish("end_to_end.fine_tuning")

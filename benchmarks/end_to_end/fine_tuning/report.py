@@ -10,11 +10,12 @@ from benchmarks.end_to_end.fine_tuning.study import (
     DEFAULT,
     FP16_HOOK,
     HOSTS,
-    LATE_UPDATES,
     METHODS,
+    POWERSGD,
     RESULTS,
+    RIVALS,
     SETTING,
-    Setting,
+    WITH_RELAXC,
 )
 from benchmarks.support import tables
 from benchmarks.support.results import Row
@@ -25,16 +26,43 @@ TOKENS = SETTING.global_batch * SETTING.length
 """The tokens of a step, on all hosts together."""
 
 
-def run_of(method: str) -> Row:
-    return RESULTS.one(method=method, **SETTING._asdict())
+def runs_of(method: str) -> list[Row]:
+    return RESULTS.rows(method=method, **SETTING._asdict())
+
+
+def at_target(run: Row) -> tuple[float, float]:
+    """Return the steps and the seconds after which a run has the target loss, interpolated between two evaluations.
+
+    Raises ValueError unless the last evaluation has reached the target and the previous step's evaluation has not.
+    """
+    (step, before), (next_step, after) = run["losses"][-2:]
+    if next_step != step + 1 or not before > run["target"] >= after:
+        raise ValueError(f"{run['method']} did not cross the target in its last step: {run['losses']}")
+    fraction = (before - run["target"]) / (before - after)
+    start, end = run["seconds"][-2:]
+    return step + fraction, start + fraction * (end - start)
+
+
+def times(method: str) -> list[float]:
+    """Return the seconds to the target loss of each run."""
+    return [at_target(run)[1] for run in runs_of(method)]
 
 
 def seconds(method: str) -> float:
-    return run_of(method)["seconds"][-1]
+    return median(times(method))
+
+
+def megabytes(method: str) -> float:
+    """Return the traffic of one host until the target loss, as a part of the traffic of its whole run."""
+    return median(run["megabytes"] * at_target(run)[0] / run["losses"][-1][0] for run in runs_of(method))
+
+
+def speed_up_over(method: str) -> float:
+    return seconds(method) / seconds(DEFAULT)
 
 
 def _name(method: str) -> str:
-    return f"`{method}`" if method in (DEFAULT, LATE_UPDATES) else method
+    return f"`{method}`" if method in WITH_RELAXC else method
 
 
 def break_even_tokens() -> float:
@@ -52,70 +80,58 @@ def break_even_mbit() -> float:
 
     This assumes that none of the additional time on a slower link overlaps with computing.
     """
-    megabits = 8 * run_of(DEFAULT)["megabytes"]
+    megabits = 8 * megabytes(DEFAULT)
     return megabits / (megabits / SETTING.mbit + seconds(ALONE) - seconds(DEFAULT))
 
 
 def headline() -> str:
-    over_ddp, over_hook, over_alone = (seconds(method) / seconds(DEFAULT) for method in (DDP, FP16_HOOK, ALONE))
     return (
-        f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} on two emulated CPU hosts at "
-        f"{SETTING.mbit} Mbit/s **{over_ddp:.1f} times as fast as with DDP**. That is {over_hook:.1f} times as fast as "
-        f"with torch's fp16 hook, and {over_alone:.1f} times as fast as on one host alone."
+        f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} to the same loss "
+        f"**{speed_up_over(DDP):.1f} times as fast as with DDP**, on two emulated CPU hosts at {SETTING.mbit} Mbit/s. "
+        f"That is {speed_up_over(POWERSGD):.1f} times as fast as with torch's PowerSGD hook, "
+        f"{speed_up_over(FP16_HOOK):.1f} times as fast as with its fp16 hook, and {speed_up_over(ALONE):.1f} times as "
+        "fast as on one host alone."
     )
 
 
 def details() -> str:
     def cells(method: str) -> list[str]:
-        run = run_of(method)
+        runs = runs_of(method)
         return [
             _name(method),
-            f"{seconds(method):.0f} s",
-            f"{seconds(DDP) / seconds(method):.2f}",
-            f"{run['last_loss']:.3f}",
-            f"{run['seconds'][0]:.1f} s",
-            f"{median(end - start for start, end in pairwise(run['seconds'])):.1f} s",
-            f"{run['megabytes']:,.0f} MB",
-            f"{run['peak_gigabytes']:.1f} GB",
+            ", ".join(f"{round(time, -1):.0f}" for time in times(method)),
+            f"{seconds(DDP) / seconds(method):.1f}",
+            f"{median(at_target(run)[0] for run in runs):.1f}",
+            f"{median(run['seconds'][0] for run in runs):.0f} s",
+            f"{median(end - start for run in runs for start, end in pairwise(run['seconds'])):.0f} s",
+            f"{megabytes(method) / 1000:.1f} GB",
+            f"{median(run['peak_gigabytes'] for run in runs):.1f} GB",
         ]
 
-    header = ["method", "time", "speed-up over DDP", "last loss", "before step 1", "median step", "sent", "peak memory"]
-    plans = ", then ".join(f"{steps} steps with {plan}" for plan, steps in run_of(DEFAULT)["plans"])
+    header = ["method", "seconds of each run", "speed-up", "steps", "before step 1", "a step", "sent", "peak memory"]
+    first = runs_of(DEFAULT)[0]
+    plans = ", then ".join(f"{steps} steps with {plan}" for plan, steps in first["plans"])
     return (
         f"{tables.table(header, map(cells, METHODS))}\n\n"
-        f"Each run makes {SETTING.steps} steps with a global batch of {SETTING.global_batch} sequences of "
-        f"{SETTING.length} tokens. The loss is measured on {SETTING.held_out} held-out sequences, and starts at "
-        f"{run_of(DDP)['first_loss']:.3f}. `relaxc run` made {plans}."
+        f"Each run ends when its loss on {SETTING.held_out} held-out sequences has fallen from "
+        f"{first['losses'][0][1]:.2f} to {SETTING.target}. A step has a global batch of {SETTING.global_batch} "
+        f"sequences of {SETTING.length} tokens. The first run of `relaxc run` made {plans}."
     )
 
 
 def break_even() -> str:
     return (
-        f"One host alone is faster than `relaxc run` below about **{round(break_even_tokens(), -1):,.0f} tokens in a "
-        f"step** at {SETTING.mbit} Mbit/s, or below about **{round(break_even_mbit(), -1):,.0f} Mbit/s** with "
+        f"One host alone is faster than `relaxc run` below roughly **{round(break_even_tokens(), -2):,.0f} tokens in a "
+        f"step** at {SETTING.mbit} Mbit/s, or below roughly **{round(break_even_mbit(), -1):,.0f} Mbit/s** with "
         f"{TOKENS:,} tokens in a step."
     )
 
 
-def other_settings() -> str:
-    """Return a table with the seconds of the methods in each other setting of the result file."""
-
-    def cells(setting: Setting) -> list[str]:
-        times = (RESULTS.one(method=method, **setting._asdict())["seconds"][-1] for method in METHODS)
-        return [
-            f"{setting.global_batch * setting.length:,} tokens, {setting.mbit} Mbit/s",
-            *map("{:.0f} s".format, times),
-        ]
-
-    settings = {Setting(*(row[name] for name in Setting._fields)) for row in RESULTS.rows()} - {SETTING}
-    return tables.table(["step and link", *map(_name, METHODS)], map(cells, sorted(settings)))
-
-
 def targets() -> Iterator[Target]:
-    for method in (DEFAULT, LATE_UPDATES):
-        name = f"fine-tuning: time of `{method}`, relative to the fastest run without relaxc"
-        yield Target(name, 1, seconds(method) / min(map(seconds, (ALONE, FP16_HOOK, DDP))), at_most=True)
+    for rival in RIVALS:
+        name = f"fine-tuning: time to the loss of `{DEFAULT}`, relative to {rival}"
+        yield Target(name, 1, 1 / speed_up_over(rival), at_most=True)
 
 
-TEXTS = {text.__name__: text for text in (headline, details, break_even, other_settings)}
+TEXTS = {text.__name__: text for text in (headline, details, break_even)}
 PLOTS = {}

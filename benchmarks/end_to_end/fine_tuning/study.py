@@ -6,13 +6,17 @@ from benchmarks.support.results import Results
 
 MODEL = "distilbert/distilgpt2"
 HOSTS = 2
-DEFAULT, LATE_UPDATES, ALONE, FP16_HOOK, DDP = METHODS = (
+DEFAULT, LOW_RANK, LATE_UPDATES = WITH_RELAXC = (
     "relaxc run",
+    "relaxc run --spec low_rank",
     "relaxc run --spec late_updates",
-    "one host alone",
-    "DDP with the fp16 hook",
-    "DDP",
 )
+POWERSGD, ALONE, FP16_HOOK = RIVALS = ("DDP with the PowerSGD hook", "one host alone", "DDP with the fp16 hook")
+"""The baselines that the default should beat."""
+DDP = "DDP"
+METHODS = (*WITH_RELAXC, *RIVALS, DDP)
+REPEATED, ROUNDS = (DEFAULT, *RIVALS), (1, 2, 3)
+"""The methods that decide whether the default wins run once in each round. The other methods run only in the first."""
 (RESULTS,) = Results.of_scripts(__file__, "results")
 
 
@@ -21,7 +25,11 @@ class Setting(NamedTuple):
 
     model: str
     mbit: int
-    steps: int
+    target: float
+    """The held-out loss at which a run ends."""
+    evaluate_from: int
+    """The first step after which the loss is evaluated. No method has reached the target at this step."""
+    most_steps: int
     global_batch: int
     """The sequences of a step, on all hosts together."""
     length: int
@@ -30,4 +38,12 @@ class Setting(NamedTuple):
     """The sequences of the evaluation."""
 
 
-SETTING = Setting(MODEL, mbit=120, steps=24, global_batch=16, length=128, held_out=16)
+SETTING = Setting(MODEL, 120, target=3.77, evaluate_from=22, most_steps=40, global_batch=16, length=128, held_out=16)
+"""The target is the loss of DDP after 24 steps, rounded up."""
+
+
+def runs() -> list[tuple[str, int]]:
+    """Return the method and the round of each run. The methods take turns, since the machine's speed drifts."""
+    repeated = [(method, number) for number in ROUNDS for method in REPEATED]
+    once = [(method, ROUNDS[0]) for method in METHODS if method not in REPEATED]
+    return [*repeated[: len(REPEATED)], *once, *repeated[len(REPEATED) :]]

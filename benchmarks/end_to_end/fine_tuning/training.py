@@ -9,13 +9,14 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.end_to_end.fine_tuning.study import ALONE, DEFAULT, FP16_HOOK, HOSTS, LATE_UPDATES, Setting
+from benchmarks.end_to_end.fine_tuning.study import ALONE, FP16_HOOK, HOSTS, POWERSGD, WITH_RELAXC, Setting
 from benchmarks.support.results import Row
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
+HOOKS = {FP16_HOOK: "fp16", POWERSGD: "powersgd"}
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
@@ -45,17 +46,19 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
 def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
     """Train the model in the folder `model` with one of METHODS. The run writes its files beside `text`.
 
-    In the result, `seconds` has the time after each step, from step 0 on. `megabytes` is the traffic that host 0 has
-    sent, with all headers. Raises RuntimeError if the script fails.
+    In the result, `seconds` has the time after each step, from step 0 on. `losses` has the step and the held-out loss
+    of each evaluation. `megabytes` is the traffic that host 0 has sent, with all headers.
+    Raises RuntimeError if the script fails.
     """
     workers, summary = 1 if method == ALONE else HOSTS, text.with_name("summary.json")
-    has_relaxc = method in (DEFAULT, LATE_UPDATES)
+    has_relaxc = method in WITH_RELAXC
     command = [
         *([sys.executable, "-m", *method.split(), f"--report={summary}", "--"] if has_relaxc else []),
         sys.executable, str(EXAMPLE), model, str(text), f"--output={text.with_name('trained')}",
-        f"--steps={setting.steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
-        f"--held-out={setting.held_out}", f"--evaluate-every={setting.steps}",
-        *(["--fp16-hook"] if method == FP16_HOOK else []),
+        f"--steps={setting.most_steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
+        f"--held-out={setting.held_out}", f"--target-loss={setting.target}",
+        f"--evaluate-from={setting.evaluate_from}", "--evaluate-every=1",
+        *([f"--hook={HOOKS[method]}"] if method in HOOKS else []),
     ]  # fmt: skip
     with linked_hosts(HOSTS, Link(setting.mbit)) as hosts:
         steps = list(steps_in(_output_of(command, hosts, workers)))
@@ -63,8 +66,7 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
     plans = json.loads(summary.read_bytes())["plans"] if has_relaxc else []
     return {
         "seconds": [step.seconds for step in steps],
-        "first_loss": steps[0].loss,
-        "last_loss": steps[-1].loss,
+        "losses": [[step.number, step.loss] for step in steps if step.loss is not None],
         "megabytes": round(sent / 1e6, 2),
         "peak_gigabytes": steps[-1].peak_gigabytes,
         "plans": [[plan["plan"], plan["steps"]] for plan in plans],
