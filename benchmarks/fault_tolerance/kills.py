@@ -1,11 +1,9 @@
 """Measures how long a run pauses when a worker is killed, with relaxc and with torchft.
 
-Every 20 seconds one of four workers gets SIGKILL, and starts again after 5 seconds. torchft 0.2.0 must be
-installed for its run. benchmarks/end_to_end/baselines makes an environment with it, whose interpreter can run
-this script.
+Every 20 seconds one of four workers gets SIGKILL, and starts again after 5 seconds. torchft runs in an environment
+of its own, which this script installs.
 """
 
-import importlib.util
 import json
 import os
 import signal
@@ -14,10 +12,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from benchmarks.fault_tolerance import kills_worker
 from benchmarks.fault_tolerance.kills_worker import Step
+from benchmarks.support.environments import in_environment
 from benchmarks.support.results import Results, Row
 from relaxc.elastic.store import serve
 from relaxc.tools.hosts.hosts import Hosts, loopback_hosts
@@ -114,7 +114,8 @@ def with_torchft() -> Row:
 
 def measure() -> None:
     RESULTS.measure(with_relaxc, library="relaxc")
-    if importlib.util.find_spec("torchft") is None:
-        print("torchft is not installed, so its run is left out")
-        return
-    RESULTS.measure(with_torchft, library="torchft")
+    RESULTS.measure(partial(in_environment, "torchft", __name__, {}), library="torchft")
+
+
+if __name__ == "__main__":  # in the environment of torchft
+    print(json.dumps(with_torchft()))

@@ -1,25 +1,20 @@
-"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores."""
+"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores.
+
+Horovod's environment also imports this module. It has Python 3.9, torch 2.1 and no relaxc.
+"""
 
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
-
-from relaxc.plan.manifest import FusedKernelPlan
-from relaxc.predict.simulator.matrices import GPU_MATRICES
-from relaxc.predict.traffic import gpt2_parameters
-from relaxc.worker.exchange.kernel_calls import BoundBucket
-from relaxc.worker.execution import executor
 
 FORWARD_FRACTION = 1 / 3
 QUEUE_SECONDS = 0.002
 """The CPU may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
 DUMMY_ELEMENTS = 10**11
+CAN_TRACE = hasattr(torch.library, "custom_op")
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
 
@@ -53,7 +48,7 @@ class Layer(nn.Module):
         _LAYERS.append(self)
 
     def forward(self, loss: Tensor) -> Tensor:
-        if torch.compiler.is_compiling():
+        if CAN_TRACE and torch.compiler.is_compiling():
             dummy = loss.detach().expand(int(self.fraction * DUMMY_ELEMENTS))
             return _operator(loss, list(self.parameters()), self.number, dummy)
         return _Passes.apply(self, loss, *self._parameters.values())
@@ -97,9 +92,14 @@ def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, No
     return of_loss, [gradient.detach() for gradient in layer.gradients], None, None
 
 
-_operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
-_operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
-_operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
+def _save_number(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    ctx.number = inputs[2]
+
+
+if CAN_TRACE:
+    _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
+    _operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
+    _operator.register_autograd(_backward, setup_context=_save_number)
 
 
 class Accelerated(nn.Module):
@@ -127,39 +127,3 @@ def _class_of(shapes: Sequence[Sequence[int]], work: float) -> type[Layer]:
     if not work:
         return Embedding
     return Conv1D if len(shapes[0]) == 2 else Layer
-
-
-def matrices_at_full_size(scale: int) -> AbstractContextManager[object]:
-    """Replace each function of matrices by a sleep: the predicted time on a GPU for a model `scale` times as large.
-
-    The results are not computed, so the workers' weights differ. The messages keep their sizes.
-    """
-
-    class OnAccelerator:
-        def __init__(self, bucket: BoundBucket, kernel: FusedKernelPlan, *_others: object) -> None:
-            members = [replace(p, shape=tuple(round(side * scale**0.5) for side in p.shape)) for p in bucket.members]
-            self.seconds = GPU_MATRICES.seconds(kernel, members)
-
-        def run(self, _iteration: int) -> None:
-            time.sleep(self.seconds)
-
-    return patch.object(executor, "MatrixCall", OnAccelerator)
-
-
-def gpt2(scale: int, seconds: float, reverse: bool = False) -> Accelerated:
-    """Return a model with GPT-2's 148 tensors, and its 124 million parameters divided by about `scale`."""
-    return Accelerated(gpt2_layers(scale), seconds, reverse)
-
-
-def gpt2_layers(scale: int, blocks: int = 12) -> Layers:
-    """Return the layers of `gpt2`. With 6 blocks they are the layers of distilgpt2."""
-    width = round(768 / scale**0.5)
-    by_module: dict[str, list[tuple[int, ...]]] = {}
-    for parameter in gpt2_parameters(blocks, width, 50257 * width // 768, 1024 * width // 768):
-        # Vectors must shrink as much as matrices do, since plans send them with more bits.
-        shape = parameter.shape if len(parameter.shape) > 1 else (max(1, round(parameter.elements / scale**0.5)),)
-        by_module.setdefault(parameter.name.rpartition(".")[0], []).append(shape)
-    shapes = list(by_module.values())
-    work = [torch.Size(each[0]).numel() for each in shapes]
-    work = [0, 0, *work[2:-1], work[0]]  # embeddings are looked up, but the output layer multiplies by the first one
-    return list(zip(shapes, work, strict=True))

@@ -14,9 +14,9 @@ from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.convergence.training import Run, seed_batch
 from benchmarks.end_to_end.baselines import libraries, replicas
-from benchmarks.end_to_end.baselines.environments import in_environment
 from benchmarks.end_to_end.baselines.settings import AGREEMENT, OUR_OUTER_OPTIMIZER, TEST_TASK, Setting
 from benchmarks.step_time.steps.timing import prepare
+from benchmarks.support.environments import in_environment
 from benchmarks.support.results import Row
 from benchmarks.support.workers import on_workers
 

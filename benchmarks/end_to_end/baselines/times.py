@@ -17,12 +17,13 @@ import torch.distributed as dist
 
 import relaxc
 from benchmarks.end_to_end.baselines import libraries
-from benchmarks.end_to_end.baselines.environments import in_environment
 from benchmarks.end_to_end.baselines.settings import NETWORKS, RUNS, TIMES, Network, Setting
 from benchmarks.end_to_end.baselines.study import is_outdated, program_hash, timed_name
 from benchmarks.step_time.steps import timing
 from benchmarks.step_time.steps.timing import Cluster, on_cluster
-from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
+from benchmarks.support.accelerator import Accelerated, Layers
+from benchmarks.support.environments import in_environment
+from benchmarks.support.gpt2 import gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from relaxc.plan.manifest import ModelTrace

@@ -11,7 +11,8 @@ from dataclasses import asdict
 from functools import partial
 
 from benchmarks.step_time.steps.timing import Cluster, Method, time_steps
-from benchmarks.support.accelerator import FORWARD_FRACTION, gpt2_layers
+from benchmarks.support.accelerator import FORWARD_FRACTION
+from benchmarks.support.gpt2 import gpt2_layers
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import NO_EXCHANGE

@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from benchmarks.step_time.steps.links import METHODS
 from benchmarks.step_time.steps.timing import Step, make_step, prepare
-from benchmarks.support.accelerator import gpt2
+from benchmarks.support.gpt2 import gpt2
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import in_turns
 from benchmarks.support.workers import on_workers

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
-from benchmarks.support.accelerator import gpt2, matrices_at_full_size
+from benchmarks.support.gpt2 import gpt2, matrices_at_full_size
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
