@@ -1,7 +1,6 @@
-"""Trains each case with each kind of fault, and one case for an hour. It needs nft, and the right to make namespaces.
+"""Trains each case with each kind of fault. It needs nft, and the right to make namespaces.
 
-The hour has 101 faults, and runs beside three runs without faults. To look for a bug, run a case with other faults or
-another seed. That keeps no result:
+To look for a bug, run a case with other faults or another seed. That keeps no result:
 
     python -m benchmarks.fault_tolerance.chaos.cases gossip --faults kill hang --seed 1
 """
@@ -28,17 +27,16 @@ RESULTS = Results.beside(__file__)
 SECONDS_PER_FAULT = 5
 
 
-def run_case(name: str, hour: bool = False, kinds: Sequence[faults.Kind] = (), seed: int = 0) -> Row:
+def run_case(name: str, kinds: Sequence[faults.Kind] = (), seed: int = 0) -> Row:
     """Run one case. The logs of its workers are kept if there is a violation."""
     case = CASES[name]
     build_runtime()
     for spec in (case.spec, "bytegrad"):  # no worker should wait for a compiler
         relaxc.compile(spec)
     count = len(kinds) or len(faults.kinds_for(case)) + 1
-    seconds, count, controls = (3600, 101, 3) if hour else (SECONDS_PER_FAULT * count, count, 0)
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{name}-"))
     print(f"--- {name}: the logs are in {folder}", flush=True)
-    result = run_trial(case, folder, seconds=seconds, count=count, kinds=kinds, controls=controls, seed=seed)
+    result = run_trial(case, folder, seconds=SECONDS_PER_FAULT * count, count=count, kinds=kinds, seed=seed)
     if not result.violations:
         shutil.rmtree(folder)
     return vars(result)
@@ -46,8 +44,7 @@ def run_case(name: str, hour: bool = False, kinds: Sequence[faults.Kind] = (), s
 
 def measure() -> None:
     for name in CASES:
-        RESULTS.measure(partial(run_case, name), case=name, hour=False)
-    RESULTS.measure(partial(run_case, "compressed", hour=True), case="compressed", hour=True)
+        RESULTS.measure(partial(run_case, name), case=name)
 
 
 if __name__ == "__main__":

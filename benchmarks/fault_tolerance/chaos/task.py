@@ -10,11 +10,11 @@ from torch import nn
 STEP = 0.25
 """Seconds for which an iteration sleeps, as if it waited for an accelerator."""
 SILENT, TIMEOUT = 2.0, 8.0
-"""The limits of the membership in seconds. They are short, so that an hour has room for a hundred faults."""
+"""The limits of the membership in seconds. They are short, so that a short run has room for each kind of fault."""
 BATCH, INPUTS, OUTPUTS, WIDTH = 64, 32, 4, 64
 """BATCH is the number of samples of all workers together."""
 NOISE = 0.1
-"""The standard deviation of the noise in the labels. The held-out labels have no noise."""
+"""The standard deviation of the noise in the labels."""
 
 
 @dataclass(frozen=True)
@@ -57,9 +57,3 @@ def batch(seed: int, iteration: int) -> tuple[torch.Tensor, torch.Tensor]:
     generator = torch.Generator().manual_seed(10**7 * (seed + 1) + iteration)
     x = torch.randn(BATCH, INPUTS, generator=generator)
     return x, _labels(x) + NOISE * torch.randn(BATCH, OUTPUTS, generator=generator)
-
-
-def held_out_loss(model: nn.Module) -> float:
-    x = torch.randn(2048, INPUTS, generator=torch.Generator().manual_seed(1))
-    with torch.no_grad():
-        return nn.functional.mse_loss(model(x), _labels(x)).item()

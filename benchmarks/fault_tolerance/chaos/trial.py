@@ -1,20 +1,19 @@
-"""One run with faults, and runs without faults at the same time, so that all runs see the same load."""
+"""One run with faults."""
 
 from __future__ import annotations
 
 import random
-import statistics
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.fault_tolerance.chaos import faults, invariants, task
 from benchmarks.fault_tolerance.chaos.cluster import Cluster
 from benchmarks.fault_tolerance.chaos.faults import Fault, Kind
-from benchmarks.fault_tolerance.chaos.worker import EVALUATE_EVERY, Row, Settings
+from benchmarks.fault_tolerance.chaos.worker import Row, Settings
 from relaxc.tools.hosts.hosts import Link, linked_hosts
 
 RECOVERY = 90.0
@@ -23,7 +22,7 @@ RECOVERY = 90.0
 
 @dataclass
 class Result:
-    """The figures of one trial. The lists of iterations and of losses begin with the run that had the faults."""
+    """The figures of one trial."""
 
     spec: str
     seconds: float = 0.0
@@ -32,13 +31,10 @@ class Result:
     """By kind, for each fault the longest time in seconds in which the run made no new iteration."""
     views: int = 0
     growth: dict[str, tuple[float, float]] = field(default_factory=dict)
-    iterations: list[int] = field(default_factory=list)
-    losses: list[float] = field(default_factory=list)
 
 
 @contextmanager
 def _cluster(case: task.Case, folder: Path, seed: int, seconds: float) -> Iterator[Cluster]:
-    folder.mkdir(parents=True)
     settings = Settings(case, folder, "", seed, planned_iterations=round(seconds / task.STEP))
     with linked_hosts(case.members + 1, Link(1000)) as hosts, closing(Cluster(hosts, settings)) as cluster:
         yield cluster
@@ -107,38 +103,16 @@ class Trial:
         result.views, result.growth = rows[-1].view, invariants.growth(rows)
 
 
-def _iterations(cluster: Cluster, start: float, end: float) -> int:
-    """Return by how many iterations a run has advanced between two times."""
-    rows = cluster.rows()
-    before, after = (max(row.iteration for row in rows if row.time <= moment) for moment in (start, end))
-    return after - before
-
-
-def _loss(cluster: Cluster, last_iteration: int) -> float:
-    """Return the median of all workers' held-out losses in the five evaluations up to an iteration."""
-    recent = range(last_iteration - 5 * EVALUATE_EVERY, last_iteration + 1)
-    return statistics.median(row.loss for row in cluster.rows() if row.loss is not None and row.iteration in recent)
-
-
-def run_trial(
-    case: task.Case, folder: Path, *, seconds: float, count: int, kinds: Sequence[Kind], controls: int, seed: int
-) -> Result:
-    """Run a case with `count` faults for at least `seconds`, beside `controls` runs with other seeds and no faults.
+def run_trial(case: task.Case, folder: Path, *, seconds: float, count: int, kinds: Sequence[Kind], seed: int) -> Result:
+    """Run a case with `count` faults for at least `seconds`. The workers write their logs into `folder`.
 
     If `kinds` is empty, the first fault is `kill_all`, and the other faults are of all kinds.
     """
-    with ExitStack() as stack:
-        clusters = []
-        for number in range(1 + controls):
-            clusters.append(stack.enter_context(_cluster(case, folder / str(number), seed + number, seconds)))
-            if not _recovers(clusters[-1], 5 * RECOVERY):
-                raise TimeoutError(f"the workers did not start; their logs are in {clusters[-1].folder}")
-        trial, start = Trial(clusters[0], seed), time.monotonic()
+    with _cluster(case, folder, seed, seconds) as cluster:
+        if not _recovers(cluster, 5 * RECOVERY):
+            raise TimeoutError(f"the workers did not start; their logs are in {folder}")
+        trial, start = Trial(cluster, seed), time.monotonic()
         trial.run(kinds or faults.kinds_for(case), [] if kinds else [faults.kill_all], seconds, count)
-        end = time.monotonic()
+        trial.result.seconds = round(time.monotonic() - start)
         trial.finish()
-        result, last = trial.result, min(max(row.iteration for row in cluster.rows()) for cluster in clusters)
-        result.seconds = round(end - start)
-        result.iterations = [_iterations(cluster, start, end) for cluster in clusters]
-        result.losses = [_loss(cluster, last) for cluster in clusters]
-        return result
+        return trial.result

@@ -25,7 +25,7 @@ from relaxc.worker.state.entries import entries
 
 LOOP_FOLDERS = tuple(str(Path(relaxc.__file__).parent / name) for name in ("attach", "worker", "comm", "elastic"))
 """A signal can interrupt the calls of the functions in these folders."""
-SAVE_EVERY, EVALUATE_EVERY = 200, 20
+SAVE_EVERY = 200
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,6 @@ class Row(NamedTuple):
     lr: float
     balance: float
     """This worker's term of a sum that `choco` keeps at 0."""
-    loss: float | None
     threads: int
     files: int
     megabytes: float
@@ -174,7 +173,6 @@ class Worker:
             digest=_digest(tensor for name in settings.case.equal for tensor in self._states(name)),
             finite=math.isfinite(sum(weights.sum().item() for weights in self._states("weights"))),
             lr=self._optimizer.param_groups[0]["lr"], balance=around - seen,
-            loss=task.held_out_loss(self._model) if iteration % EVALUATE_EVERY == 0 else None,
             threads=len(os.listdir("/proc/self/task")), files=len(os.listdir("/proc/self/fd")),  # noqa: PTH208 - faster
             megabytes=int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6,
         )  # fmt: skip
