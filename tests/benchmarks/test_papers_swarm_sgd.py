@@ -13,10 +13,11 @@ import torch
 
 from benchmarks.papers.swarm_sgd import padding, rates, task
 from benchmarks.papers.swarm_sgd.recording import Recording
-from benchmarks.papers.swarm_sgd.report import is_measured, result
+from benchmarks.papers.swarm_sgd.report import result
 from benchmarks.papers.swarm_sgd.study import (
     RESULTS,
     STEP_SECONDS,
+    STRAGGLERS,
     TARGET,
     Run,
     runs,
@@ -66,10 +67,21 @@ def test_computation_is_part_of_the_padded_time(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(padding, "JITTER", 0)
     monkeypatch.setattr(padding, "time", SimpleNamespace(sleep=slept.append))
     monkeypatch.setattr(padding, "_runnable_seconds", (STEP_SECONDS * busy for busy in (0, 0.3, 1.5, 1.6)).__next__)
-    steps = padding.Padding(seed=0)
+    steps = padding.Padding(0, 0, STRAGGLERS["none"])
     for _ in range(3):
         steps.sleep()
     assert slept == pytest.approx([0.7 * STEP_SECONDS, 0, 0.7 * STEP_SECONDS])
+
+
+@pytest.mark.parametrize(
+    ("kind", "rank", "slowdown"), [("persistent", 0, 4), ("persistent", 1, 1), ("transient", 7, 0.95 + 0.05 * 10)]
+)
+def test_only_stragglers_take_longer(kind: str, rank: int, slowdown: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(padding, "time", SimpleNamespace(sleep=lambda _: None))
+    steps = padding.Padding(rank, 0, STRAGGLERS[kind])
+    for _ in range(2000):
+        steps.sleep()
+    assert steps.due == pytest.approx(2000 * slowdown * STEP_SECONDS, rel=0.1)
 
 
 def test_the_search_ends_between_two_worse_rates() -> None:
@@ -108,6 +120,5 @@ for name in ("swarm_8bit", study.DDP):
 
 
 def test_each_saved_run_belongs_to_the_study_and_has_its_rate() -> None:
-    measured = [run for run in runs() if is_measured(run)]
-    assert len(measured) == len(RESULTS.rows())
-    assert all(result(run)["rate"] == rates.rate_of(run) for run in measured)
+    assert len(runs()) == len(RESULTS.rows())
+    assert all(result(run)["rate"] == rates.rate_of(run) for run in runs())

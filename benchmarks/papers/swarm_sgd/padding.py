@@ -4,7 +4,7 @@ import random
 import time
 from pathlib import Path
 
-from benchmarks.papers.swarm_sgd.study import JITTER, STEP_SECONDS
+from benchmarks.papers.swarm_sgd.study import JITTER, STEP_SECONDS, Stragglers
 
 
 class Padding:
@@ -18,13 +18,16 @@ class Padding:
         slept: The seconds of `due` that were spent in sleep.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, rank: int, seed: int, stragglers: Stragglers) -> None:
         self.due = self.slept = 0.0
-        self._jitter, self._start = random.Random(seed), _runnable_seconds()
+        self._draw, self._start = random.Random(f"{seed} {rank}"), _runnable_seconds()
+        self._slowdown = stragglers.slowdown
+        self._probability = stragglers.probability if rank < stragglers.workers else 0
 
     def sleep(self) -> None:
         """Sleep for the rest of this step's time."""
-        self.due += STEP_SECONDS * self._jitter.uniform(1 - JITTER, 1 + JITTER)
+        slowdown = self._slowdown if self._draw.random() < self._probability else 1
+        self.due += slowdown * STEP_SECONDS * self._draw.uniform(1 - JITTER, 1 + JITTER)
         rest = max(0.0, self.due - self.slept - (_runnable_seconds() - self._start))
         time.sleep(rest)
         self.slept += rest

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from functools import partial
+from statistics import median
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -21,23 +22,20 @@ from benchmarks.papers.swarm_sgd.study import (
     SEARCHES,
     SECONDS,
     SNAPSHOT_SECONDS,
+    STRAGGLERS,
     TARGET,
+    WITH_STRAGGLERS,
     WORKERS,
     Run,
     on_graph,
-    runs,
     time_to_target,
+    with_stragglers,
 )
 from benchmarks.support.plots import BASELINE, COLOURS, OTHER
 from benchmarks.support.results import Row
 from benchmarks.support.tables import table
 
 COLOUR_OF = {**dict(zip(ALGORITHMS, COLOURS, strict=True)), DDP: BASELINE}
-NOT_MEASURED = "not measured"
-
-
-def is_measured(run: Run) -> bool:
-    return bool(RESULTS.rows(**asdict(run)))
 
 
 def result(run: Run) -> Row:
@@ -54,8 +52,6 @@ def lowest_loss(run: Run) -> float:
 
 
 def _outcome(run: Run) -> str:
-    if not is_measured(run):
-        return NOT_MEASURED
     text = f"{seconds(run):.1f} s" if math.isfinite(seconds(run)) else f"not reached ({lowest_loss(run):.3f})"
     return text + (" †" if result(run)["sleep"] < LEAST_SLEEP else "")
 
@@ -73,6 +69,29 @@ def alone() -> str:
     return f"One worker alone, with all the data: {_outcome(ALONE)}."
 
 
+def median_seconds(algorithm: str, kind: str) -> float:
+    return median(map(seconds, with_stragglers(algorithm, kind)))
+
+
+def stragglers() -> str:
+    def cell(name: str, kind: str) -> str:
+        times = [seconds(run) for run in with_stragglers(name, kind)]
+        return f"{median(times):.0f} s ({min(times):.0f} to {max(times):.0f})"
+
+    rows = ([case.label, *(cell(name, kind) for name in WITH_STRAGGLERS)] for kind, case in STRAGGLERS.items())
+    return table([f"{GRAPH_WORKERS} workers", *map(_name, WITH_STRAGGLERS)], rows)
+
+
+def one_straggler() -> str:
+    """Return the sentence with which the guides describe the gain from asynchronous training."""
+    swarm, local, ddp = (median_seconds(name, "persistent") for name in WITH_STRAGGLERS)
+    return (
+        f"If one of {GRAPH_WORKERS} workers is {STRAGGLERS['persistent'].slowdown} times as slow, `swarm` reaches a "
+        f"loss after {swarm:.0f} s, `local_sgd` after {local:.0f} s, and DDP after {ddp:.0f} s. Without the straggler, "
+        f"DDP takes {median_seconds(DDP, 'none'):.0f} s."
+    )
+
+
 def graphs() -> str:
     rows = [
         [_name(name), graph, *(_outcome(on_graph(name, data, graph)) for data in DATA)]
@@ -84,11 +103,9 @@ def graphs() -> str:
 
 def steps() -> str:
     def cell(name: str, workers: int) -> str:
-        rows = RESULTS.rows(algorithm=name, workers=workers, data="equal", graph="")
-        if not rows:
-            return NOT_MEASURED
-        exchanges = rows[-1].get("exchanges")
-        return f"{1000 * rows[-1]['step_seconds']:.0f} ms" + (f" ({1 / exchanges:.1f})" if exchanges else "")
+        row = result(Run(name, workers, "equal"))
+        exchanges = row.get("exchanges")
+        return f"{1000 * row['step_seconds']:.0f} ms" + (f" ({1 / exchanges:.1f})" if exchanges else "")
 
     rows = [[_name(name), *(cell(name, workers) for workers in WORKERS)] for name in ALGORITHMS]
     return table(["time of a step", *(f"{workers} workers" for workers in WORKERS)], rows)
@@ -96,7 +113,7 @@ def steps() -> str:
 
 def own_losses() -> str:
     def cell(run: Run) -> str:
-        return f"{result(run)['losses'][-1]:.2f} / {result(run)['own_loss']:.2f}" if is_measured(run) else NOT_MEASURED
+        return f"{result(run)['losses'][-1]:.2f} / {result(run)['own_loss']:.2f}"
 
     rows = [[_name(name), *(cell(Run(name, GRAPH_WORKERS, data)) for data in DATA)] for name in ALGORITHMS]
     return table([f"{GRAPH_WORKERS} workers: average / own weights", *DATA.values()], rows)
@@ -120,7 +137,7 @@ def load() -> str:
     rows = RESULTS.rows()
     marked = sum(row["sleep"] < LEAST_SLEEP for row in rows)
     return (
-        f"{len(rows)} of the {len(runs())} runs have been measured. No run kept more than "
+        f"None of the {len(rows)} runs kept more than "
         f"{max(row['cores'] for row in rows):.1f} cores busy on average.\nIn {len(rows) - marked} runs the workers had "
         f"at least {100 * LEAST_SLEEP:.0f} % of the padded time left for sleep."
         + (f" The other {marked} runs are marked with †:\nthe cores may have slowed their exchanges." if marked else "")
@@ -143,13 +160,11 @@ def _legend(figure: Figure) -> None:
 
 def _bar(axes: Axes, x: float, run: Run) -> None:
     colour, width = COLOUR_OF[run.algorithm], 0.9 / (len(ALGORITHMS) + 1)
-    if is_measured(run) and math.isfinite(seconds(run)):
+    if math.isfinite(seconds(run)):
         axes.bar(x, seconds(run), width, color=colour)
         return
-    if is_measured(run):
-        axes.bar(x, SECONDS, width, color=colour, alpha=0.25)
-    text = "not reached" if is_measured(run) else NOT_MEASURED
-    axes.text(x + 0.01, SECONDS / 2, text, rotation=90, ha="center", va="center", fontsize=8)
+    axes.bar(x, SECONDS, width, color=colour, alpha=0.25)
+    axes.text(x + 0.01, SECONDS / 2, "not reached", rotation=90, ha="center", va="center", fontsize=8)
 
 
 def plot_seconds(figure: Figure) -> None:
@@ -188,6 +203,12 @@ def plot_graphs(figure: Figure) -> None:
 TEXTS = {
     "iid": partial(by_workers, "equal"),
     "non_iid": partial(by_workers, "divided"),
-    **{text.__name__: text for text in (alone, graphs, steps, own_losses, rates, doubled_rates, load)},
+    **{
+        text.__name__: text
+        for text in (alone, stragglers, one_straggler, graphs, steps, own_losses, rates, doubled_rates, load)
+    },
+}
+SOURCES = dict.fromkeys(("iid", "non_iid", "stragglers", "graphs", "steps", "own_losses"), (RESULTS,)) | {
+    "rates": [SEARCHES]
 }
 PLOTS = {"swarm-seconds": plot_seconds, "swarm-curves": plot_algorithms, "swarm-graphs": plot_graphs}

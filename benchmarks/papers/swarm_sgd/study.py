@@ -35,6 +35,28 @@ OWN_GRAPH = {"swarm": "complete", "dpsgd": "ring"}
 
 
 @dataclass(frozen=True)
+class Stragglers:
+    """Slow steps: each step of the first `workers` workers takes `slowdown` times as long, with this `probability`."""
+
+    label: str
+    workers: int = 0
+    slowdown: float = 1
+    probability: float = 1
+
+
+STRAGGLERS = {
+    "none": Stragglers("no straggler"),
+    "persistent": Stragglers("one worker is 4 times as slow", workers=1, slowdown=4),
+    "transient": Stragglers("1 step in 20 is 10 times as slow", workers=GRAPH_WORKERS, slowdown=10, probability=0.05),
+}
+WITH_STRAGGLERS = ("swarm", "local_sgd", DDP)
+STRAGGLER_NETWORK, STRAGGLER_SECONDS = "100Mbps, 1ms", 60.0
+"""The link is fast, so that only the stragglers slow DDP down."""
+STRAGGLER_SEEDS = (0, 2, 3)
+"""The search of the learning rates has the seed 1."""
+
+
+@dataclass(frozen=True)
 class Run:
     """The settings of a run.
 
@@ -44,6 +66,8 @@ class Run:
         data: "equal" if all workers draw from all images, "divided" if each has a part of the images sorted by class.
         graph: A topology, or empty for the spec's own topology.
         rate_factor: The learning rate of the run, as a multiple of the rate that the search has found.
+        stragglers: A key of STRAGGLERS for a run on the fast link, or empty for a run on the slow link.
+        seed: It selects the first weights, the batches and the times of the steps.
     """
 
     algorithm: str
@@ -51,6 +75,8 @@ class Run:
     data: str
     graph: str = ""
     rate_factor: float = 1
+    stragglers: str = ""
+    seed: int = 0
 
     @property
     def spec(self) -> str:
@@ -71,11 +97,17 @@ def on_graph(algorithm: str, data: str, graph: str) -> Run:
     return Run(algorithm, GRAPH_WORKERS, data, "" if graph == OWN_GRAPH[algorithm] else graph)
 
 
+def with_stragglers(algorithm: str, stragglers: str) -> list[Run]:
+    """Return the run of each seed."""
+    return [Run(algorithm, GRAPH_WORKERS, "equal", stragglers=stragglers, seed=seed) for seed in STRAGGLER_SEEDS]
+
+
 def runs() -> list[Run]:
     """Return all runs of the study."""
     by_workers = [Run(name, workers, data) for workers in WORKERS for data in DATA for name in ALGORITHMS]
     by_graph = [on_graph(name, data, graph) for data in DATA for name in GRAPHS for graph in GRAPHS[name]]
-    return list(dict.fromkeys([ALONE, *by_workers, *by_graph, *DOUBLED_RATES]))
+    by_stragglers = [run for kind in STRAGGLERS for name in WITH_STRAGGLERS for run in with_stragglers(name, kind)]
+    return list(dict.fromkeys([*by_stragglers, ALONE, *by_workers, *by_graph, *DOUBLED_RATES]))
 
 
 def time_to_target(losses: Sequence[float], interval: float) -> float:

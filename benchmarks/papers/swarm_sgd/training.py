@@ -1,10 +1,8 @@
 """One timed run: real workers on emulated hosts train until the average of their weights has reached the target."""
 
-import math
 import resource
 import time
 from functools import partial
-from itertools import islice
 
 import torch
 import torch.distributed as dist
@@ -15,15 +13,13 @@ import relaxc
 from benchmarks.papers.swarm_sgd import task
 from benchmarks.papers.swarm_sgd.padding import Padding
 from benchmarks.papers.swarm_sgd.recording import Recording
-from benchmarks.papers.swarm_sgd.study import DDP, NETWORK, SECONDS, SNAPSHOT_SECONDS, STEP_SECONDS, TARGET, Run
+from benchmarks.papers.swarm_sgd.study import DDP, SNAPSHOT_SECONDS, STRAGGLERS, TARGET, Run
 from benchmarks.support.workers import FORK, on_workers
 from relaxc.build.runtime_library import load_runtime
 
-SEED = 0
 
-
-def measure(run: Run, rate: float, seconds: float = SECONDS, network: str = NETWORK) -> dict[str, object]:
-    """Train for at most `seconds`, and return the measured values of the run.
+def measure(run: Run, rate: float, seconds: float, network: str) -> dict[str, object]:
+    """Train for at most `seconds` on hosts with this link, and return the measured values of the run.
 
     Returns:
         - `losses`: the held-out loss of the workers' average weights at each snapshot.
@@ -31,7 +27,7 @@ def measure(run: Run, rate: float, seconds: float = SECONDS, network: str = NETW
         - `cores`: the mean number of cores that the run and its emulated network kept busy, from start-up to exit.
         - The values of `_train`.
     """
-    model = task.new_model(SEED)
+    model = task.new_model(run.seed)
     task.images(), load_runtime()  # once, before the workers are forked
     plan = None if run.algorithm == DDP else relaxc.compile(run.spec)
     optimizer = task.new_optimizer(model.parameters(), rate)
@@ -70,15 +66,18 @@ def _train(
         - `bytes`: the bytes that a worker's plan sent, per step.
     """
     rank = dist.get_rank()
-    module = model if plan else DistributedDataParallel(model)
-    relaxed = plan.attach(model, optimizer) if plan else None
-    batches = list(islice(task.batches(rank, run.workers, run.data, SEED), math.ceil(2 * SECONDS / STEP_SECONDS)))
+    batches = task.batches(rank, run.workers, run.data, run.seed)
+    if plan:
+        module = relaxc.DistributedDataParallel(model, spec=plan, advise=False)
+        relaxed = module.attach(optimizer)
+    else:
+        module, relaxed = DistributedDataParallel(model), None
     # The first backward pass of a forked process is slow, so a spare model takes it before the clock starts.
-    task.loss_of(task.new_model(SEED), batches[0]).backward()
+    task.loss_of(task.new_model(run.seed), next(task.batches(rank, 1, "equal", run.seed))).backward()
     recording.start()
-    steps, padding = 0, Padding(seed=rank)
+    steps, padding = 0, Padding(rank, run.seed, STRAGGLERS[run.stragglers or "none"])
     while recording.may_begin(steps):
-        loss = task.loss_of(module, batches[steps])
+        loss = task.loss_of(module, next(batches))
         padding.sleep()
         loss.backward()
         optimizer.step()
@@ -90,7 +89,7 @@ def _train(
         stats = relaxed.stats()
         values["exchanges"] = stats.get("applied", 0) / steps
         values["bytes"] = (stats["bytes_sent"] - stats["control_bytes"]) / steps
-        relaxed.detach()
+        module.detach()
     sums = torch.tensor(list(values.values()), dtype=torch.float64)
     dist.all_reduce(sums)
     return {name: float(f"{total / run.workers:.3g}") for name, total in zip(values, sums.tolist(), strict=True)}

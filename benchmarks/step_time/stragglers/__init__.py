@@ -1,1 +1,0 @@
-"""How much does a straggler hold up the others?"""
