@@ -1,6 +1,6 @@
 """Repeats the study of Bagua at a small scale, and writes its results into docs/studies/bagua.md.
 
-The parts take about 20 minutes on two cores. An interrupted part continues with its next run.
+The parts take about 30 minutes on two cores. An interrupted part continues with its next run.
 """
 
 import argparse
@@ -10,8 +10,8 @@ from itertools import product
 import torch
 
 from benchmarks.convergence.library.efficiency import steps_for
-from benchmarks.papers.bagua import learning, prediction, settings, timing
-from benchmarks.papers.bagua.settings import ABLATION, ALGORITHMS, LEARNING, MODELS, PREDICTION, STEP_TIMES
+from benchmarks.papers.bagua import horovod_timing, learning, prediction, settings, timing
+from benchmarks.papers.bagua.settings import ABLATION, ALGORITHMS, HOROVOD, LEARNING, MODELS, PREDICTION, STEP_TIMES
 from benchmarks.publish import publish
 from benchmarks.support.results import Row, parse_arguments
 
@@ -19,6 +19,11 @@ from benchmarks.support.results import Row, parse_arguments
 def measure_step_times() -> None:
     for model, network in product(MODELS, settings.NETWORKS):
         STEP_TIMES.measure(partial(timing.time_algorithms, model, network.link), model=model, network=network.link)
+
+
+def measure_horovod() -> None:
+    for network in settings.NETWORKS:
+        HOROVOD.measure(partial(horovod_timing.time_horovod, network.link), network=network.link)
 
 
 def measure_ablation() -> None:
@@ -40,7 +45,7 @@ def measure_learning() -> None:
     exact, *synchronous, asynchronous = ALGORITHMS
     for model in MODELS:
         scale = [(steps, train(exact, model, steps, [])["loss"]) for steps in (full // 4, full // 2, full)]
-        for algorithm in synchronous if model != settings.TRAINED_IN_LIBRARY else ():
+        for algorithm in synchronous:
             train(algorithm, model, full, scale)
         for period in settings.AVERAGE_PERIODS:
             train(asynchronous, model, full, scale, period)
@@ -65,6 +70,7 @@ def train(algorithm: str, model: str, steps: int, scale: list[tuple[int, float]]
 
 PARTS = {
     "step_times": (STEP_TIMES, measure_step_times),
+    "horovod": (HOROVOD, measure_horovod),
     "ablation": (ABLATION, measure_ablation),
     "learning": (LEARNING, measure_learning),
     "prediction": (PREDICTION, predict),

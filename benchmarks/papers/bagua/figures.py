@@ -4,7 +4,6 @@ import math
 
 import numpy as np
 
-from benchmarks.convergence.library.rows import row_of
 from benchmarks.papers.bagua import settings
 from benchmarks.papers.bagua.settings import ABLATION, ALGORITHMS, ASYNCHRONOUS, DDP, LEARNING, STEP_TIMES, Network
 
@@ -15,6 +14,11 @@ TIE = 1.1
 def step_time(model: str, network: Network, algorithm: str) -> float:
     """Return the median milliseconds of a step."""
     return STEP_TIMES.one(model=model, network=network.link)[algorithm]["milliseconds"]
+
+
+def horovod_time(model: str, network: Network) -> float:
+    """Return the median milliseconds of Horovod's step, in the faster of f32 and fp16."""
+    return min(settings.HOROVOD.one(network=network.link)[model].values())
 
 
 def steps_per_average(model: str, network: Network) -> float:
@@ -32,14 +36,7 @@ def slowdown(model: str, variant: str, complete: str = settings.COMPLETE) -> flo
 
 def efficiency(model: str, algorithm: str, period: int | None = None) -> float:
     """Return the steps that DDP needs for the held-out loss of a training, divided by the steps of the training."""
-    if model == settings.TRAINED_IN_LIBRARY and algorithm not in (ASYNCHRONOUS, settings.ALONE):
-        return _efficiency_in_library(algorithm)
     return LEARNING.one(model=model, algorithm=algorithm, period=period, steps=settings.TRAINING_STEPS)["efficiency"]
-
-
-def _efficiency_in_library(algorithm: str) -> float:
-    spec = "relax with qadam { warmup = 200, eps = 1e-4 }" if algorithm == "qadam" else algorithm
-    return row_of(spec, workers=settings.WORKERS).efficiency
 
 
 def efficiency_on(model: str, network: Network, algorithm: str) -> float:

@@ -16,7 +16,7 @@ TASK_OF_MODEL = {
     "CNN": TASKS["cnn"],
     "LSTM": replace(TASKS["gpt"], description="an LSTM with AdamW", model=partial(LSTM, 48, 1), rate=0.02),
 }
-QADAM_RATES = {"CNN": 0.008, "LSTM": 0.02}
+QADAM_RATES = {"transformer": 0.008, "CNN": 0.008, "LSTM": 0.02}
 """The learning rates of `qadam`, which replaces the task's optimizer. For the LSTM it is the task's rate for AdamW."""
 
 
@@ -45,10 +45,11 @@ def held_out_loss(run: Run) -> float | None:
 
 
 def _train(trainer: Trainer, plan: relaxc.Plan) -> float:
-    relaxed = plan.attach(trainer.model, trainer.optimizer)
+    trainer.module = wrapper = relaxc.DistributedDataParallel(trainer.model, spec=plan, advise=False)
+    relaxed = wrapper.attach(trainer.optimizer)
     for step in range(trainer.run.steps):
         trainer.step(step)
     with relaxed.consensus():
         loss = trainer.held_out_loss()
-    relaxed.detach()
+    wrapper.detach()
     return loss

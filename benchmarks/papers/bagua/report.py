@@ -17,6 +17,15 @@ def alone() -> str:
     return table([f"speed to a loss at {network}", *MODELS], rows)
 
 
+def horovod() -> str:
+    def cell(model: str, network: settings.Network) -> str:
+        ddp, ours = (figures.step_time(model, network, name) for name in (settings.DDP, "bytegrad"))
+        return f"{ddp} / {figures.horovod_time(model, network)} / {ours}"
+
+    rows = ([network, *(cell(model, network) for model in MODELS)] for network in NETWORKS)
+    return table(["ms of a step: DDP / Horovod / `bytegrad`", *MODELS], rows)
+
+
 def averages() -> str:
     rows = (
         [network, *(f"{1 / figures.steps_per_average(model, network):.2f}" for model in MODELS)] for network in NETWORKS
@@ -75,7 +84,18 @@ def waits() -> str:
     )
 
 
-TEXTS = {text.__name__: text for text in (alone, averages, efficiencies, ablation, prediction, prediction_error, waits)}
+TEXTS = {
+    text.__name__: text
+    for text in (alone, horovod, averages, efficiencies, ablation, prediction, prediction_error, waits)
+}
+SOURCES = {
+    "alone": [settings.STEP_TIMES, settings.LEARNING],
+    "horovod": [settings.STEP_TIMES, settings.HOROVOD],
+    "averages": [settings.STEP_TIMES],
+    "efficiencies": [settings.LEARNING],
+    "ablation": [settings.ABLATION],
+    "prediction": [PREDICTION],
+}
 PLOTS = {
     f"bagua-{plot.__name__.replace('_', '-')}": plot
     for plot in (plots.speedups, plots.over_bandwidth, plots.over_latency, plots.ablation)

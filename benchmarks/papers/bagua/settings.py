@@ -1,12 +1,11 @@
 """The algorithms, models and networks of the study, and the files with its results."""
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from benchmarks.support.results import Results
 
-STEP_TIMES, ABLATION, LEARNING, PREDICTION = (
-    Results(Path(__file__).with_name(f"{name}.jsonl")) for name in ("step_times", "ablation", "learning", "prediction")
+STEP_TIMES, HOROVOD, ABLATION, LEARNING, PREDICTION = Results.of_scripts(
+    __file__, "step_times", "horovod", "ablation", "learning", "prediction"
 )
 
 DDP, ASYNCHRONOUS = "DDP", "async_average"
@@ -79,8 +78,6 @@ CHECKED_MODEL = "transformer"
 """The model whose measured steps are also predicted, which shows the error of the predictor."""
 
 TRAINING_STEPS = 250
-TRAINED_IN_LIBRARY = "transformer"
-"""The model whose synchronous trainings are taken from benchmarks/convergence/library, where it is the task "gpt"."""
 QADAM_WARM_UP = 0.2
 """The fraction of a training's steps in which `qadam` sends its gradients in full."""
 AVERAGE_PERIODS = (2, 12)

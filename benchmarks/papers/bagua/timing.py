@@ -74,8 +74,8 @@ def time_plans(
         rows: dict[str, Row] = {}
         for name, plan in plans.items():
             steps = _asynchronous_steps(rows[DDP]) if name == ASYNCHRONOUS else STEPS
-            worker_per = VARIANTS[name].worker_per if name in VARIANTS else "process"
-            rows[name] = _time_steps(plan, Accelerated(layers, COMPUTATION), steps, worker_per)
+            variant = VARIANTS.get(name, Variant("process", bucket_bytes=None))
+            rows[name] = _time_steps(plan, Accelerated(layers, COMPUTATION), steps, variant)
         return rows
 
     return on_workers(time_all, workers, link, per_host)
@@ -96,10 +96,19 @@ def _waited_for_cpu() -> float:
     return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
 
 
-def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int, worker_per: str) -> Row:
+def _wrap(model: nn.Module, plan: relaxc.Plan | None, variant: Variant) -> nn.Module:
+    """Wrap the model in relaxc's or in torch's DDP. DDP's buckets get the same size as the plan's buckets."""
+    if plan is None:
+        return nn.parallel.DistributedDataParallel(model)
+    megabytes = variant.bucket_bytes and variant.bucket_bytes / 2**20
+    options = {"bucket_cap_mb": megabytes, "worker_per": variant.worker_per, "advise": False}
+    return relaxc.DistributedDataParallel(model, spec=plan, **options)
+
+
+def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int, variant: Variant) -> Row:
     optimizer = torch.optim.SGD(model.parameters(), 1e-6, fused=True)
-    relaxed = plan and plan.attach(model, optimizer, worker_per=worker_per)
-    module = model if relaxed else nn.parallel.DistributedDataParallel(model)
+    module = _wrap(model, plan, variant)
+    relaxed = plan and module.attach(optimizer)  # without a trace, since the layers are registered in order
     ends, waits, averages = [], [], []
     for _ in range(WARM_UP + steps):
         module(torch.zeros(())).backward()
@@ -117,7 +126,7 @@ def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int, worker_p
             row["buckets"] = buckets
         if "applied" in relaxed.stats():
             row["steps_per_average"] = steps_per_average(averages)
-        relaxed.detach()
+        module.detach()
     return row
 
 
