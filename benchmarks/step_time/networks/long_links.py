@@ -18,10 +18,10 @@ NETWORKS = ("200Mbps, 25ms", "200Mbps, 25ms, 0.02%")
 SPECS = {
     "DDP": DDP,
     "8 connections": "cluster { connections = 8 }\nrelax gradients",
-    "quadratic": "relax gradients { compress = quadratic }",
+    "four_bits": "four_bits",
 }
 WARM_UP, TIMED = 2, 6
-STEP_FACTORS = {"quadratic": 7}
+STEP_FACTORS = {"four_bits": 7}
 """A method with fewer bytes makes more steps, so that each method loses about the same number of packets."""
 
 

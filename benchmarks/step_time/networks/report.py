@@ -12,11 +12,11 @@ HSDP, NO_EXCHANGE, EXACT = "HSDP", "no exchange", "relax gradients"
 
 
 def long_links() -> str:
-    header = ["packet loss", "DDP", "`relax gradients` over 8 connections", "4-bit gradients over one"]
+    header = ["packet loss", "DDP", "`relax gradients` over 8 connections", "`four_bits` over one"]
     rows = [
         (
             f"{100 * Link.parse(row['network']).loss:g} %",
-            *(f"{row[way]:.2f} s" for way in ("DDP", "8 connections", "quadratic")),
+            *(f"{row[way]:.2f} s" for way in ("DDP", "8 connections", "four_bits")),
         )
         for row in LONG_LINKS.rows()
     ]
@@ -50,18 +50,18 @@ def sharded_memory() -> str:
 
 def targets() -> Iterator[Target]:
     clean, lossy = LONG_LINKS.rows()
-    fraction_if_clean, fraction_if_lossy = (row["quadratic"] / row["DDP"] for row in (clean, lossy))
-    yield Target("`quadratic` on a long link: step relative to DDP", 0.3, fraction_if_clean, True)
+    fraction_if_clean, fraction_if_lossy = (row["four_bits"] / row["DDP"] for row in (clean, lossy))
+    yield Target("`four_bits` on a long link: step relative to DDP", 0.3, fraction_if_clean, True)
     # Lost packets lower the rate of both connections alike, so a fraction below the fraction of the bytes would be
     # luck. A user needs to know that the gain of compression remains.
-    yield Target("`quadratic`: speed-up over DDP with lost packets / without", 1, fraction_if_clean / fraction_if_lossy)
+    yield Target("`four_bits`: speed-up over DDP with lost packets / without", 1, fraction_if_clean / fraction_if_lossy)
     yield Target("8 connections with lost packets: speed-up over DDP", 2, lossy["DDP"] / lossy["8 connections"])
     yield from sharded_targets()
 
 
 def sharded_targets() -> Iterator[Target]:
     seconds = SHARDED.one()["seconds"]
-    bounds = {EXACT: 1.05, f"{EXACT} {{ compress = 8bit }}": 0.45, f"{EXACT} {{ compress = quadratic }}": 0.35}
+    bounds = {EXACT: 1.05, f"{EXACT} {{ compress = 8bit }}": 0.45, "four_bits": 0.35}
     for spec, bound in bounds.items():
         yield Target(f"`{spec}`, sharded: step relative to HSDP", bound, seconds[spec] / seconds[HSDP], True)
     updates = "relax updates { every = 10, compress = 4bit }"
@@ -71,4 +71,5 @@ def sharded_targets() -> Iterator[Target]:
 
 
 TEXTS = {"long_links": long_links, "sharded": sharded, "sharded_memory": sharded_memory}
+SOURCES = {"long_links": [LONG_LINKS], "sharded": [SHARDED]}
 PLOTS = {}

@@ -21,7 +21,7 @@ STEPS = {
     HSDP: 1,
     "relax gradients": 1,
     "relax gradients { compress = 8bit }": 2,
-    "relax gradients { compress = quadratic }": 2,
+    "four_bits": 2,
     "relax updates { every = 10, compress = 4bit }": 10,
     NO_EXCHANGE: 2,
 }

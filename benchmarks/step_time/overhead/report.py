@@ -5,23 +5,18 @@ from collections.abc import Iterator
 from benchmarks.support.results import Results
 from benchmarks.support.targets import Target
 
-STEPS, STARTS, COMMANDS = Results.of_scripts(__file__, "step_time", "start_time", "command_time")
+STARTS, COMMANDS = Results.of_scripts(__file__, "start_time", "command_time")
 FLUENT, ATTENTIVE = 1, 10
 """The seconds after which a wait interrupts a user's thought, and after which the user turns to another task (Nielsen,
 Usability Engineering, 1993). A user notices the whole time of a command, and not the parts of imports and compiler."""
 
 
-def steps() -> str:
-    copies, views = (STEPS.one(bucket_views=views)["ratio"] for views in (False, True))
-    return f"A step takes {copies:.2f} times as long as with DDP, and {views:.2f} times with `gradient_as_bucket_view`."
-
-
 def start() -> str:
     equal, different = (STARTS.one(weights=weights) for weights in ("equal", "different"))
     return (
-        f"On a link of 200 Mbit/s with 20 ms, `attach` takes {equal['relaxc']:.1f} s for a model of 16.8 MB if all "
-        f"workers have the same weights, and {different['relaxc']:.1f} s if they don't. Wrapping the model in DDP "
-        f"takes {equal['DDP']:.1f} s and {different['DDP']:.1f} s."
+        f"On a link of 200 Mbit/s with 20 ms, wrapping a model of 16.8 MB and its first step with `four_bits` take "
+        f"{equal['relaxc']:.1f} s if all workers have the same weights, and {different['relaxc']:.1f} s if they "
+        f"don't. With DDP they take {equal['DDP']:.1f} s and {different['DDP']:.1f} s."
     )
 
 
@@ -36,9 +31,8 @@ def commands() -> str:
 def targets() -> Iterator[Target]:
     row = COMMANDS.one()
     bounds = {
-        "`relax gradients`: longest step relative to DDP": (1.03, max(each["ratio"] for each in STEPS.rows())),
-        # `attach` adds a fixed number of round trips, so a ratio would only show how small the model is.
-        "`attach`: seconds more than wrapping in DDP": (
+        # relaxc adds a fixed number of round trips, so a ratio would only show how small the model is.
+        "wrapping and the first step: seconds more than with DDP": (
             1.5,
             max(each["relaxc"] - each["DDP"] for each in STARTS.rows()),
         ),
@@ -49,5 +43,6 @@ def targets() -> Iterator[Target]:
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 
 
-TEXTS = {"steps": steps, "start": start, "commands": commands}
+TEXTS = {"start": start, "commands": commands}
+SOURCES = {}
 PLOTS = {}

@@ -1,44 +1,41 @@
-"""Measures how long `attach` takes on two hosts with a long link, and how long it takes to wrap the model in DDP.
+"""Measures the start of a run on two hosts with a long link: wrapping the model, and its first step.
 
-The model has 370 tensors and 16.8 MB. `attach` sends the weights of rank 0 only if the workers' weights differ.
+The model has 370 tensors and 16.8 MB. relaxc sends the weights of rank 0 only if the workers' weights differ.
 """
 
 from functools import partial
 
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 import relaxc
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, seconds_of_all
-from benchmarks.support.training import perceptron
+from benchmarks.support.training import DDP, perceptron, training_step
 from benchmarks.support.workers import on_workers
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORK, LAYERS, WIDTH, ROUNDS = 2, "200Mbps, 20ms", 185, 150, 3
-SPEC = "relax gradients { compress = quadratic }"
+SPEC = "four_bits"
 
 
-def start_seconds(plan: relaxc.Plan, weights: str) -> Row:
+def start_seconds(weights: str) -> Row:
     """Each start gets a process group that has sent nothing yet, as at the start of a run."""
-    seed = 0 if weights == "equal" else dist.get_rank()
+    seed, inputs = 0 if weights == "equal" else dist.get_rank(), torch.randn(32, WIDTH)
 
-    def wrap() -> float:
+    def start(spec: str) -> float:
         model, group = perceptron(LAYERS, WIDTH, seed), dist.new_group()
-        return seconds_of_all(lambda: DistributedDataParallel(model, process_group=group))
 
-    def attach() -> float:
-        model, group, attached = perceptron(LAYERS, WIDTH, seed), dist.new_group(), []
-        optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
-        seconds = seconds_of_all(lambda: attached.append(plan.attach(model, optimizer, group=group)))
-        attached[0].detach()
-        return seconds
+        def wrap_and_step() -> None:
+            step = training_step(model, spec, inputs, process_group=group)
+            step()
 
-    return medians({"DDP": wrap, "relaxc": attach}, ROUNDS)
+        return seconds_of_all(wrap_and_step)
+
+    return medians({"DDP": partial(start, DDP), "relaxc": partial(start, SPEC)}, ROUNDS)
 
 
 def measure() -> None:
+    relaxc.compile(SPEC)
     for weights in ("equal", "different"):
-        worker = partial(start_seconds, relaxc.compile(SPEC), weights)
-        RESULTS.measure(partial(on_workers, worker, HOSTS, NETWORK), weights=weights)
+        RESULTS.measure(partial(on_workers, partial(start_seconds, weights), HOSTS, NETWORK), weights=weights)
