@@ -44,7 +44,7 @@ def at_target(run: Row) -> tuple[float, float]:
 
 
 def times(method: str) -> list[float]:
-    """Return the seconds to the target loss of each run."""
+    """Return the seconds to the target loss in each round."""
     return [at_target(run)[1] for run in runs_of(method)]
 
 
@@ -57,8 +57,13 @@ def megabytes(method: str) -> float:
     return median(run["megabytes"] * at_target(run)[0] / run["losses"][-1][0] for run in runs_of(method))
 
 
+def ratios(method: str) -> list[float]:
+    """Return a method's time divided by the default's time in the same round, for each of the method's rounds."""
+    return [theirs / ours for theirs, ours in zip(times(method), times(DEFAULT), strict=False)]
+
+
 def speed_up_over(method: str) -> float:
-    return seconds(method) / seconds(DEFAULT)
+    return median(ratios(method))
 
 
 def _name(method: str) -> str:
@@ -100,7 +105,7 @@ def details() -> str:
         return [
             _name(method),
             ", ".join(f"{round(time, -1):.0f}" for time in times(method)),
-            f"{seconds(DDP) / seconds(method):.1f}",
+            ", ".join(f"{ratio:.1f}" for ratio in ratios(method)),
             f"{median(at_target(run)[0] for run in runs):.1f}",
             f"{median(run['seconds'][0] for run in runs):.0f} s",
             f"{median(end - start for run in runs for start, end in pairwise(run['seconds'])):.0f} s",
@@ -108,7 +113,8 @@ def details() -> str:
             f"{median(run['peak_gigabytes'] for run in runs):.1f} GB",
         ]
 
-    header = ["method", "seconds of each run", "speed-up", "steps", "before step 1", "a step", "sent", "peak memory"]
+    header = ["method", "seconds in each round", "relative to `relaxc run`"]
+    header += ["steps", "before step 1", "a step", "sent", "peak memory"]
     first = runs_of(DEFAULT)[0]
     plans = ", then ".join(f"{steps} steps with {plan}" for plan, steps in first["plans"])
     return (
@@ -134,4 +140,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {text.__name__: text for text in (headline, details, break_even)}
+SOURCES = {"details": [RESULTS]}
 PLOTS = {}
