@@ -1,20 +1,25 @@
 """Writes the tables and plots of all documents from the result files of the benchmarks.
 
-Each folder of benchmarks/ that has result files also has a module `report` with two dictionaries:
+Each folder of benchmarks/ that has result files also has a module `report` with three dictionaries:
 
 - `TEXTS` maps a name to a function that returns Markdown. The text replaces the lines between
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
+- `SOURCES` maps the name of each text that has a table to its result files. A line below the text links to these files,
+  and names the versions of relaxc that their runs were measured with.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
 import argparse
 import importlib
+import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
 from benchmarks.support import plots
+from benchmarks.support.results import Results
 
 ROOT = Path(__file__).resolve().parent.parent
 IMAGES = ROOT / "docs" / "images"
@@ -36,23 +41,33 @@ def documents() -> list[Path]:
     return sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 
 
-def with_results(document: str, selected: list[str]) -> str:
+def provenance(sources: Sequence[Results], document: Path) -> str:
+    """Return the line that names the versions of the runs in the `sources`, with links relative to the document."""
+    versions = {row["version"] for results in sources for row in results.rows()}
+    oldest, *newer = sorted(versions, key=lambda version: tuple(map(int, version.split("."))))
+    links = (f"[{results.path.name}]({os.path.relpath(results.path, document.parent)})" for results in sources)
+    return f"*Measured with relaxc {' to '.join([oldest, *newer[-1:]])}: {', '.join(links)}.*"
+
+
+def with_results(document: Path, selected: Sequence[str]) -> str:
     """Return the text of a document with the current results of the `selected` folders."""
 
     def filled(block: re.Match[str]) -> str:
         folder, name = block["folder"], block["name"]
         if folder not in selected:
             return block[0]
-        return f"<!-- results: {folder}.{name} -->\n\n{report(folder).TEXTS[name]()}\n\n<!-- end -->"
+        text = report(folder).TEXTS[name]()
+        if sources := report(folder).SOURCES.get(name):
+            text += f"\n\n{provenance(sources, document)}"
+        return f"<!-- results: {folder}.{name} -->\n\n{text}\n\n<!-- end -->"
 
-    return BLOCK.sub(filled, document)
+    return BLOCK.sub(filled, document.read_text())
 
 
 def publish(*selected: str) -> None:
     """Write the texts and plots of the `selected` folders."""
     for path in documents():
-        old = path.read_text()
-        if (new := with_results(old, list(selected))) != old:
+        if (new := with_results(path, selected)) != path.read_text():
             path.write_text(new)
     for folder in selected:
         for name, draw in report(folder).PLOTS.items():

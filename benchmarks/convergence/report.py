@@ -16,10 +16,12 @@ from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.specs import ONLY_ON_STRESS_TESTS, SPECS
 from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, ORDINARY, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import Run
+from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.predict.efficiency import ALONE
 
+RESULTS, LIBRARY_RESULTS = Results.of_scripts(__file__, "results", "library/results")
 GROUPS = {"short_tasks": ORDINARY, "long_tasks": LONG, "few_workers": FEW_WORKERS, "many_workers": MANY_WORKERS}
 """The tasks of each table of efficiencies."""
 
@@ -124,5 +126,9 @@ TEXTS = {
     **{name: partial(efficiencies, group) for name, group in GROUPS.items()},
     **guides.TEXTS,
     **library.TEXTS,
+}
+SOURCES = {
+    **{name: [RESULTS] for name in TEXTS.keys() - {"tasks", "muon"}},
+    **{name: [LIBRARY_RESULTS] for name in library.TEXTS},
 }
 PLOTS = guides.PLOTS | library.PLOTS

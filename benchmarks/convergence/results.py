@@ -15,7 +15,7 @@ import numpy as np
 
 from benchmarks.convergence.library.results import identity
 from benchmarks.convergence.training import EXACT_STEPS, Run, train
-from benchmarks.support.results import Results, Row, commit_of
+from benchmarks.support.results import Results, Row, origin
 
 FOLDER = Path(__file__).parent
 CURVE_POINTS = 20
@@ -71,7 +71,7 @@ class SavedRuns:
             "spec": short_name(run.spec),
             "seed": run.seed,
         }
-        row |= {"on_workers": task.on_workers, "commit": commit_of(FOLDER)}
+        row |= {"on_workers": task.on_workers, **origin()}
         loss, batch_losses = train(run)
         row |= {"loss": loss, "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
         print(row, flush=True)

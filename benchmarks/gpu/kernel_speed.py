@@ -7,7 +7,6 @@ two arguments: the number of elements in the tensor, and a JSON file for the res
 from __future__ import annotations
 
 import json
-import os
 import statistics
 import sys
 from pathlib import Path
@@ -16,7 +15,6 @@ from typing import Any
 import torch
 
 from benchmarks.step_time.kernels.calls import KERNELS, Callbacks, lowered
-from benchmarks.support.results import Results
 from benchmarks.support.timing import Job, rounded
 from relaxc.build.kernels import build_cubin
 from relaxc.build.runtime_library import load_runtime
@@ -26,7 +24,6 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.plan.routes import Kernel
 from relaxc.worker.setup.kernels import _launch
 
-RESULTS = Results.beside(__file__)
 ELEMENTS, ROUNDS = 25_000_000, 15
 COPY_BYTES = 8
 """Bytes that a copy of f32 reads and writes for each element."""
@@ -103,11 +100,6 @@ def compare_with_copy(elements: int = ELEMENTS) -> list[dict[str, Any]]:
         results.append({"codec": codec, "kernel": kernel.name, **{name: rounded(x) for name, x in figures.items()}})
     gpu.stop()
     return results
-
-
-def measure() -> None:
-    if os.environ.get("TEST_GPU") != "mock":  # times on the mock GPU say nothing about a card
-        RESULTS.measure(lambda: {"kernels": compare_with_copy()}, device=torch.cuda.get_device_name(0))
 
 
 if __name__ == "__main__":

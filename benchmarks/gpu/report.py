@@ -1,4 +1,4 @@
-"""The tables and the targets of GPU memory, of the waits on the mock GPU, and of the CUDA kernels."""
+"""The tables and the targets of GPU memory, and of the waits on the mock GPU."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-MEMORY, OVERLAP, KERNELS = Results.of_scripts(__file__, "memory", "overlap", "kernel_speed")
+MEMORY, OVERLAP = Results.of_scripts(__file__, "memory", "overlap")
 COLUMNS = {"peak": "measured peak", "predicted": "`relaxc explain`", "peak_with_offload": "peak with `offload=True`"}
 
 
@@ -46,17 +46,6 @@ def host_time() -> str:
     return table(["time on the CPU, relative to the mock GPU's computation", "`backward()`", "whole step"], rows)
 
 
-def kernel_speed() -> str:
-    rows = [
-        (card["device"], f"`{row['codec']}`", row["kernel"], f"{row['speed']:.2f}")
-        for card in KERNELS.rows()
-        for row in card["kernels"]
-    ]
-    if not rows:
-        return "The CUDA kernels have not been timed on a real card, so nothing is known about their speed."
-    return table(["card", "codec", "kernel", "speed relative to a copy"], rows)
-
-
 def targets() -> Iterator[Target]:
     plans = [row for row in MEMORY.rows() if "predicted" in row]
     error = max(100 * abs(row["predicted"] / row["peak"] - 1) for row in plans)
@@ -67,5 +56,6 @@ def targets() -> Iterator[Target]:
     yield Target("on the mock GPU: step with `synchronize()` relative to none", 1.05, slowdown, at_most=True)
 
 
-TEXTS = {"memory": memory, "synchronize": synchronize, "host_time": host_time, "kernel_speed": kernel_speed}
+TEXTS = {"memory": memory, "synchronize": synchronize, "host_time": host_time}
+SOURCES = {"memory": [MEMORY], "synchronize": [OVERLAP], "host_time": [OVERLAP]}
 PLOTS = {}

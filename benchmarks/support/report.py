@@ -16,4 +16,5 @@ def missed_targets() -> str:
 
 
 TEXTS = {"missed_targets": missed_targets}
+SOURCES = {}
 PLOTS = {}

@@ -31,6 +31,11 @@ def commit_of(folder: Path) -> str | None:
         return None
 
 
+def origin() -> Row:
+    """Return the fields that say which code a run measures."""
+    return {"version": __version__, "commit": commit_of(Path(__file__).parent)}
+
+
 @dataclass(frozen=True)
 class Results:
     """A file of results. Each run is saved when it ends, so an interrupted benchmark continues with the next run.
@@ -69,8 +74,8 @@ class Results:
     def measure(self, run: Callable[[], Mapping[str, object]], **settings: object) -> Row:
         """Return the saved run with these settings. If there is none, call `run` first and save its values."""
         if not self.rows(**settings):
-            commit = commit_of(Path(__file__).parent)
-            row = {**settings, **run(), "version": __version__, "commit": commit}
+            code = origin()  # before the run, during which the checkout may change
+            row = {**settings, **run(), **code}
             with self.path.open("a") as file:
                 file.write(json.dumps(row) + "\n")
             print({name: value for name, value in row.items() if not isinstance(value, list)}, flush=True)

@@ -19,7 +19,7 @@ from benchmarks.support.results import Results, commit_of
 
 BENCHMARKS = publish.ROOT / "benchmarks"
 PUBLISH = "run `python -m benchmarks.publish` and commit what it writes"
-OTHER_LIBRARIES = {"torchft", "hivemind"}
+OTHER_LIBRARIES = {"torchft", "hivemind", "horovod"}
 """A worker of another library runs in an environment of its own."""
 
 
@@ -48,9 +48,8 @@ def test_the_kernels_of_all_measured_codecs_can_be_generated() -> None:
 
 
 def test_each_script_has_results() -> None:
-    without_card = BENCHMARKS / "gpu" / "kernel_speed.py"
     scripts = [path for path in BENCHMARKS.rglob("*.py") if "Results.beside(__file__)" in path.read_text()]
-    assert [path for path in scripts if not Results.beside(str(path)).rows()] in ([], [without_card])
+    assert [path for path in scripts if not Results.beside(str(path)).rows()] == []
 
 
 def test_each_result_file_belongs_to_a_folder_with_a_report_and_a_command() -> None:
@@ -86,7 +85,7 @@ def test_each_block_names_a_text() -> None:
 @pytest.mark.parametrize("folder", publish.folders())
 def test_the_documents_show_the_saved_results(folder: str) -> None:
     for path in publish.documents():
-        assert publish.with_results(path.read_text(), [folder]) == path.read_text(), f"{path}: {PUBLISH}"
+        assert publish.with_results(path, [folder]) == path.read_text(), f"{path}: {PUBLISH}"
 
 
 def content_of(plot: Path) -> tuple[list[str], list[float]]:
@@ -138,10 +137,25 @@ def test_the_commit_of_a_result_is_marked_if_the_code_has_changes(tmp_path: Path
     assert commit_of(folder) == f"{head}-dirty"
 
 
-@pytest.mark.parametrize("name", ["convergence/results", "gpu/memory"])
-def test_the_results_in_the_readme_name_their_commit(name: str) -> None:
-    rows = Results(BENCHMARKS / f"{name}.jsonl").rows()
-    assert rows and all(row.get("commit") or row.get("added_in") for row in rows)
+def test_each_saved_run_names_its_version_and_its_commit() -> None:
+    for path in BENCHMARKS.rglob("*.jsonl"):
+        assert all(row["version"] and (row.get("commit") or row["added_in"]) for row in Results(path).rows()), path
+
+
+def test_each_table_of_results_has_rows_and_names_its_version() -> None:
+    without_own_runs = {"convergence.tasks", "support.missed_targets"}
+    for path in publish.documents():
+        for block in publish.BLOCK.finditer(path.read_text()):
+            name = f"{block['folder']}.{block['name']}"
+            if "\n| --- " in block[0] and name not in without_own_runs:
+                assert "--- |\n| " in block[0] and "*Measured with relaxc " in block[0], f"{name} in {path}"
+
+
+def test_a_table_names_the_oldest_and_the_newest_version_of_its_runs(tmp_path: Path) -> None:
+    results = Results(tmp_path / "runs.jsonl")
+    results.path.write_text("".join(f'{{"version": "0.{minor}.0"}}\n' for minor in (10, 8, 9)))
+    line = publish.provenance([results], tmp_path / "docs" / "page.md")
+    assert line == "*Measured with relaxc 0.8.0 to 0.10.0: [runs.jsonl](../runs.jsonl).*"
 
 
 def test_only_forgotten_runs_are_measured_again(tmp_path: Path) -> None:

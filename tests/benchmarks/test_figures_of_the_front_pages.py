@@ -24,7 +24,7 @@ def test_no_figure_is_written_by_hand():
 
 def test_generated_figures_are_the_figures_of_the_result_files():
     assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(folders())
-    assert with_results(PAGE, folders()) == PAGE, "run python -m benchmarks.publish"
+    assert with_results(ROOT / "README.md", folders()) == PAGE, "run python -m benchmarks.publish"
 
 
 def test_the_page_links_to_a_result_file_of_each_benchmark_that_it_quotes():

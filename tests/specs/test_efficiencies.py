@@ -18,6 +18,7 @@ from benchmarks.convergence.library.targets import targets
 from benchmarks.convergence.library.training import ALONE, Outcome, Run
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
+from benchmarks.support.results import Results
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
@@ -116,9 +117,12 @@ def test_specs_that_end_with_other_weights_never_share_their_results(old: str, n
 
 
 def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(results, "RESULTS", tmp_path / "results.jsonl")
+    monkeypatch.setattr(results, "RESULTS", Results(tmp_path / "results.jsonl"))
     run, outcome = Run("four_bits"), Outcome(2.0, 100)
-    results.keep_only({run: outcome})
+    monkeypatch.setattr(results, "train", lambda *_: outcome)
+    results.measure(run)
+    results.measure(replace(run, seed=1))
+    results.keep_only([run])
     assert results.saved([run, replace(run, seed=1)]) == {run: outcome}
     monkeypatch.setattr(results, "spec_of", lambda _: "relax gradients { compress = 8bit }")
     assert results.saved([run]) == {}

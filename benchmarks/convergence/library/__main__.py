@@ -26,10 +26,11 @@ def main() -> None:
     for number, run in enumerate(missing, 1):
         try:
             if time.monotonic() < end and not saved([run]):
-                print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
+                print(f"{number} of {len(missing)}: {run}", flush=True)
+                measure(run)
         except Unavailable as error:
             sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
-    keep_only(saved(wanted))
+    keep_only(wanted)
     export()
     exit_if_missed(targets())
 

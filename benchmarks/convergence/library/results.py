@@ -4,13 +4,13 @@ A result has a hash of the spec's program and of the task's settings, so only ru
 """
 
 import hashlib
-import json
 from dataclasses import asdict, fields, is_dataclass, replace
 from functools import cache
 from pathlib import Path
 
 from benchmarks.convergence.library.tasks import OTHER_RATES, TASKS
 from benchmarks.convergence.library.training import ACCUMULATION, ALONE, DDP, Outcome, Run, train
+from benchmarks.support.results import Results, Row
 from relaxc.compiler import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import (
@@ -29,7 +29,7 @@ from relaxc.plan.routes import route_for
 from relaxc.plan.topology.registry import rows
 
 FOLDER = Path(__file__).parent
-RESULTS = FOLDER / "results.jsonl"
+RESULTS = Results(FOLDER / "results.jsonl")
 ROUNDS = 4
 """Rounds of a topology that go into the hash of a result."""
 
@@ -94,20 +94,14 @@ def hash_of(run: Run) -> str:
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 
 
-def line_of(run: Run, outcome: Outcome) -> str:
-    return json.dumps({**asdict(run), "hash": hash_of(run), **asdict(outcome)}) + "\n"
-
-
 def saved(wanted: list[Run]) -> dict[Run, Outcome]:
     """The outcomes of the wanted runs that have a current result."""
-    lines = [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
-    known = {
-        _key(Run(**{f.name: line[f.name] for f in fields(Run)}), line["hash"]): Outcome(
-            line["loss"], line["bytes_per_step"]
-        )
-        for line in lines
-    }
+    known = {_key_of_row(row): Outcome(row["loss"], row["bytes_per_step"]) for row in RESULTS.rows()}
     return {run: known[key] for run in wanted if (key := _key(run, hash_of(run))) in known}
+
+
+def _key_of_row(row: Row) -> tuple[Run, str]:
+    return _key(Run(**{f.name: row[f.name] for f in fields(Run)}), row["hash"])
 
 
 def _key(run: Run, hash_: str) -> tuple[Run, str]:
@@ -115,16 +109,12 @@ def _key(run: Run, hash_: str) -> tuple[Run, str]:
     return run if run.spec == ALONE else replace(run, spec=""), hash_
 
 
-def measure(run: Run) -> Outcome:
-    """Train, and append the result to the file at once, so that an interrupted benchmark loses no finished run."""
-    outcome = train(run, spec_of(run))
-    with RESULTS.open("a") as file:
-        file.write(line_of(run, outcome))
-    return outcome
+def measure(run: Run) -> Row:
+    """Train, and save the result at once, so that an interrupted benchmark loses no finished run."""
+    return RESULTS.measure(lambda: asdict(train(run, spec_of(run))), **asdict(run), hash=hash_of(run))
 
 
-def keep_only(outcomes: dict[Run, Outcome]) -> None:
-    """Rewrite the file with these results."""
-    temporary = RESULTS.with_suffix(".new")
-    temporary.write_text("".join(line_of(run, outcome) for run, outcome in outcomes.items()))
-    temporary.replace(RESULTS)
+def keep_only(wanted: list[Run]) -> None:
+    """Delete all results except the current results of the wanted runs."""
+    keys = {_key(run, hash_of(run)) for run in wanted}
+    RESULTS.forget(lambda row: _key_of_row(row) not in keys)

@@ -12,6 +12,8 @@ from benchmarks.end_to_end.baselines.settings import (
     CHECKED_NETWORK,
     LIBRARIES,
     NETWORKS,
+    OF_LIBRARIES,
+    OF_RELAXC,
     ONE_HOST,
     SEEDS,
     STEPS,
@@ -183,5 +185,10 @@ TEXTS = {
     "trials": trials,
     "agreement": agreement,
     "whole_run": whole_run,
+}
+SOURCES = {
+    **dict.fromkeys(("speed_ups", "details"), (TIMES, OF_RELAXC, OF_LIBRARIES)),
+    "trials": [OF_LIBRARIES],
+    "agreement": [AGREEMENT],
 }
 PLOTS = {"speed_up": speed_up}

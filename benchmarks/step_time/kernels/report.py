@@ -73,4 +73,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {"against_pytorch": against_pytorch, "rates": rates}
+SOURCES = {"against_pytorch": [PYTORCH], "rates": [CODECS]}
 PLOTS = {"codec_speed": codec_speed}

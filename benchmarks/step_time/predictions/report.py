@@ -51,4 +51,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {"errors": errors}
+SOURCES = {"errors": [STEPS]}
 PLOTS = {"predicted_steps": predicted_steps}

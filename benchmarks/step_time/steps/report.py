@@ -77,7 +77,7 @@ def tracing() -> str:
 
 
 def _overhead_by_script() -> dict[str, Row]:
-    return {name: row for name, row in OVERHEAD.one().items() if name != "commit"}
+    return {name: row for name, row in OVERHEAD.one().items() if isinstance(row, dict)}
 
 
 def overhead() -> str:
@@ -121,4 +121,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, overhead)}
+SOURCES = {name: Results.of_scripts(__file__, name) for name in SCRIPTS}
 PLOTS = {}
