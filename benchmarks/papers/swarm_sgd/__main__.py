@@ -1,7 +1,7 @@
 """Repeats SwarmSGD's study: the seconds to one held-out loss, by algorithm, workers, data, graph and stragglers.
 
 It measures the runs that results.jsonl lacks, and then writes the tables and plots of docs/studies/swarm-sgd.md. All
-runs together take about 40 minutes. Run it on a quiet machine with at least two cores.
+runs together take about 35 minutes. Run it on a quiet machine with at least two cores.
 """
 
 import argparse

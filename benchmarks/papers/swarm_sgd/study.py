@@ -51,7 +51,7 @@ STRAGGLERS = {
 }
 WITH_STRAGGLERS = ("swarm", "local_sgd", DDP)
 STRAGGLER_NETWORK, STRAGGLER_SECONDS = "100Mbps, 1ms", 60.0
-"""The link is fast, so that only the stragglers slow DDP down."""
+"""The link is fast, so that DDP is about as fast as the other algorithms if there is no straggler."""
 STRAGGLER_SEEDS = (0, 2, 3)
 """The search of the learning rates has the seed 1."""
 
