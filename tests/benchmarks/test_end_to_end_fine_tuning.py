@@ -114,6 +114,7 @@ def test_the_time_to_the_target_lies_between_two_steps_and_a_run_that_misses_it_
             report.at_target(run | {"losses": losses})
 
 
-def test_each_run_is_saved_and_starts_with_the_same_model() -> None:
-    saved = [RESULTS.one(method=method, round=number) for method, number in runs()]
+def test_the_saved_runs_follow_the_order_of_the_study_and_start_with_the_same_model() -> None:
+    saved = RESULTS.rows()
+    assert [(run["method"], run["round"]) for run in saved] == runs()[: len(saved)]
     assert all(run["losses"][0] == pytest.approx(saved[0]["losses"][0], abs=1e-3) for run in saved)

@@ -10,6 +10,7 @@ from benchmarks.end_to_end.fine_tuning.study import (
     DEFAULT,
     FP16_HOOK,
     HOSTS,
+    LOW_RANK,
     METHODS,
     POWERSGD,
     RESULTS,
@@ -95,7 +96,8 @@ def headline() -> str:
         f"**{speed_up_over(DDP):.1f} times as fast as with DDP**, on two emulated CPU hosts at {SETTING.mbit} Mbit/s. "
         f"That is {speed_up_over(POWERSGD):.1f} times as fast as with torch's PowerSGD hook, "
         f"{speed_up_over(FP16_HOOK):.1f} times as fast as with its fp16 hook, and {speed_up_over(ALONE):.1f} times as "
-        "fast as on one host alone."
+        f"fast as on one host alone. With `--spec low_rank`, it is {speed_up_over(DDP) / speed_up_over(LOW_RANK):.1f} "
+        "times as fast as with DDP."
     )
 
 
