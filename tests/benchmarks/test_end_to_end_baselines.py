@@ -6,8 +6,10 @@ import json
 import math
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
+import torch
 from matplotlib.figure import Figure
 
 from benchmarks.convergence.tasks import TASKS, Task
@@ -19,6 +21,7 @@ from benchmarks.end_to_end.baselines.settings import (
     ONE_HOST,
     OUR_OUTER_OPTIMIZER,
     POST_LOCAL,
+    RANKS,
     SEEDS,
     STEPS,
     TEST_TASK,
@@ -29,6 +32,8 @@ from benchmarks.end_to_end.baselines.settings import (
     Network,
     Setting,
 )
+from benchmarks.step_time.steps.timing import SCALE
+from benchmarks.support.gpt2 import gpt2_layers
 from benchmarks.support.results import Results
 from relaxc.model.profile.profile import estimated_profile
 from relaxc.predict.cost_model import LOCAL_STEPS, best
@@ -42,11 +47,16 @@ NETWORK = NETWORKS[1]
 
 @pytest.fixture
 def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give each library a computing time of 0.5 s and an exchange of 6 s."""
+    """Give each library a computing time of 0.5 s and an exchange of 6 s, and hide its saved trials."""
     steps = {"alone": 0.5} | {study.timed_name(setting): 6.5 for library in LIBRARIES for setting in library.first}
-    rows = [{"network": each.key, "method": name, "step": step} for name, step in steps.items() for each in NETWORKS]
+    rows = [
+        {"network": each.key, "method": name, "micro_batches": 1, "step": step}
+        for name, step in steps.items()
+        for each in NETWORKS
+    ]
     (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, rows)))
     monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
+    monkeypatch.setattr(study, "OF_LIBRARIES", Results(tmp_path / "libraries.jsonl"))
 
 
 class InventedStudy(study.Study):
@@ -70,12 +80,12 @@ class InventedStudy(study.Study):
     [
         (Setting("post_local_sgd", 40), 0.65),
         (Setting("fp16_hook", 8), 1.25),
-        (Setting("torchft", 20, fragments=4, overlap=0.5), 0.6),
+        (Setting("torchft", 4, fragments=2, overlap=1.0), 0.625),
         (Setting("hivemind", 64, overlap=1.0), 0.5),
-        (Setting("hivemind", 1, overlap=1.0), 6.0),
+        (Setting("hivemind", 1, overlap=1.0), 3.0),
         (Setting("alone"), 0.5),
     ],
-    ids=["period", "accumulation", "partly hidden", "hidden", "in each step, partly hidden", "alone"],
+    ids=["period", "accumulation", "8 of 32 bits, partly hidden", "hidden", "8 of 16 bits in each step", "alone"],
 )
 def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Setting, seconds: float) -> None:
     assert study.step_time(NETWORK, setting) == pytest.approx(seconds)
@@ -85,8 +95,36 @@ def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Se
 @pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
 def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:
     invented = InventedStudy(2.0, 2.0)
-    assert len(set(invented.trials(library))) == TRIALS
+    assert len(set(invented.trials(library))) == TRIALS + len(library.for_8_bits)
     assert {task for task, _, _ in invented.trained} == {TUNING_TASK}
+
+
+@pytest.mark.usefixtures("six_seconds")
+def test_saved_trials_are_not_replaced_by_a_new_search() -> None:
+    saved = InventedStudy(0.5, 0.5).trials(POST_LOCAL)
+    assert InventedStudy(2.8, 2.8).trials(POST_LOCAL) != saved
+    rows = [{"task": TUNING_TASK, "setting": setting.changes()} for setting in saved]
+    study.OF_LIBRARIES.path.write_text("\n".join(map(json.dumps, rows)))
+    assert InventedStudy(2.8, 2.8).trials(POST_LOCAL) == saved
+
+
+@pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.key)
+def test_powersgd_has_its_fastest_rank_and_a_step_count_from_the_wide_model(network: Network) -> None:
+    settings = [Setting("powersgd", rank=rank) for rank in RANKS]
+    seconds = [report.study().wide_count(each) * study.step_time(network, each) for each in settings]
+    assert report.results(network)[report.POWERSGD].seconds == min(seconds)
+
+
+def test_an_accumulating_step_sums_its_micro_batches_and_synchronizes_once() -> None:
+    loop = times.EmulatedLoop([([(2, 2)], 1)], seconds=0, scale=1, micro_batches=8)
+    loop.module = MagicMock(side_effect=loop.model)
+    expected, applied = 8 * loop.model.chain[0].gradients[0], []
+    loop.optimizer.register_step_pre_hook(lambda *_: applied.append(loop.parameters[0].grad.clone()))
+    loop.step()
+    calls = [name for name, _, _ in loop.module.mock_calls]
+    assert calls == ["no_sync", "no_sync().__enter__", *[""] * 7, "no_sync().__exit__", ""]
+    loop.step()
+    torch.testing.assert_close(applied, [expected, expected])
 
 
 def test_torchft_tries_our_outer_optimizer() -> None:
@@ -113,16 +151,23 @@ def test_the_time_of_a_changed_spec_is_outdated() -> None:
 
 
 def test_each_equivalent_agrees_with_its_library() -> None:
-    assert {row["setting"]["library"] for row in AGREEMENT.rows()} == {each.first[0].library for each in LIBRARIES}
+    assert {row["setting"]["library"] for row in AGREEMENT.rows()} == {"powersgd", *replicas.UPDATES} - {"alone"}
     for row in AGREEMENT.rows():
         assert row["equivalent"] == pytest.approx(row["real"], rel=0.02), row["setting"]
 
 
 @pytest.mark.slow
-def test_the_chart_has_five_whole_bars_for_each_network() -> None:
+def test_the_chart_has_six_whole_bars_for_each_network() -> None:
     report.speed_up(figure := Figure())
     for axes, network in zip(figure.axes, NETWORKS, strict=True):
-        rows = (report.HOOK, ONE_HOST.name, report.best_baseline(network), report.DEFAULT, report.NAMED)
+        rows = (
+            report.HOOK,
+            ONE_HOST.name,
+            report.POWERSGD,
+            report.best_baseline(network),
+            report.DEFAULT,
+            report.NAMED,
+        )
         widths = [bar.get_width() for bar in axes.patches]
         assert widths == [report.speed_ups(network)[row] for row in rows]
         assert axes.get_xlim()[0] == 0 and max(widths) < axes.get_xlim()[1]
@@ -142,14 +187,15 @@ def test_the_plans_of_relaxc_are_the_plans_that_predict_ranks_first(network: Net
 def test_the_equivalents_still_have_their_saved_losses() -> None:
     for setting in agreement.SETTINGS:
         saved = AGREEMENT.one(setting=setting.changes())["equivalent"]
-        assert replicas.train(agreement.RUN, setting) == pytest.approx(saved, rel=0.02), setting
+        assert agreement.loss_of_equivalent(setting) == pytest.approx(saved, rel=0.02), setting
 
 
 @pytest.mark.slow
 def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(times, "TIMED_SECONDS", 0)
+    monkeypatch.setattr(times, "TIMED_SECONDS", 0.1)
     try:
         assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
+        assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
         row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
     except Unavailable as error:
         pytest.skip(str(error))

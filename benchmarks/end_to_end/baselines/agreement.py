@@ -1,4 +1,4 @@
-"""Trains a short run with each real library on real workers, and with its equivalent in replicas.py."""
+"""Trains a short run with each real library on real workers, and with its equivalent in one process."""
 
 import json
 import sys
@@ -13,7 +13,7 @@ from torch import nn
 from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.convergence.training import Run, seed_batch
-from benchmarks.end_to_end.baselines import libraries, replicas
+from benchmarks.end_to_end.baselines import libraries, powersgd, replicas
 from benchmarks.end_to_end.baselines.settings import AGREEMENT, OUR_OUTER_OPTIMIZER, TEST_TASK, Setting
 from benchmarks.step_time.steps.timing import prepare
 from benchmarks.support.environments import in_environment
@@ -26,7 +26,7 @@ SETTINGS = (
     Setting("torchft", 12, fragments=4, overlap=1.0, keep=0.5, **OUR_OUTER_OPTIMIZER),
     Setting("hivemind", 8, overlap=1.0),
     Setting("post_local_sgd", 8),
-    Setting("powersgd", 2, rank=2),
+    Setting("powersgd", rank=4),
     Setting("fp16_hook", 4),
 )
 
@@ -34,10 +34,14 @@ SETTINGS = (
 def measure() -> None:
     def losses(setting: Setting) -> Row:
         real = in_environment(setting.library, __name__, setting.changes())
-        return real | {"equivalent": replicas.train(RUN, setting)}
+        return real | {"equivalent": loss_of_equivalent(setting)}
 
     for setting in SETTINGS:
         RESULTS.measure(partial(losses, setting), setting=setting.changes())
+
+
+def loss_of_equivalent(setting: Setting) -> float | None:
+    return powersgd.train(RUN, setting.rank) if setting.library == "powersgd" else replicas.train(RUN, setting)
 
 
 class RealLoop:

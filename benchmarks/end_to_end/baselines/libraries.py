@@ -6,6 +6,7 @@ find each other through it. All workers start with the same weights, so no libra
 """
 
 import itertools
+import math
 import os
 import socket
 import warnings
@@ -21,13 +22,10 @@ from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from benchmarks.convergence.training import EXACT_STEPS
 from benchmarks.end_to_end.baselines.settings import Setting
 
 TIMEOUT = timedelta(minutes=5)
-EXACT_STEPS_OF_POWERSGD = 10
-WIDTH_OF_RANKS = 48
-"""The width to which a setting's PowerSGD rank refers. A timed run scales the rank by its own width over this width, so
-that GPT-2 sends about the same fraction of its bytes as the trained models do."""
 LOW_RANK_BUCKET_MB, MOST_BUCKETS = 100, 5
 """PowerSGD makes three all-reduces for a bucket. The packet headers don't shrink with the model, so PowerSGD gets
 larger buckets than DDP's 25 MB."""
@@ -73,19 +71,19 @@ def fp16_hook(loop: Loop, _setting: Setting) -> Iterator[None]:
 @contextmanager
 def powersgd(loop: Loop, setting: Setting) -> Iterator[None]:
     """Train with PowerSGD. The model must fit into a single bucket."""
-    state = powerSGD_hook.PowerSGDState(None, setting.rank, start_powerSGD_iter=EXACT_STEPS_OF_POWERSGD)
+    state = powerSGD_hook.PowerSGDState(None, setting.rank, start_powerSGD_iter=EXACT_STEPS)
     wrap(loop).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     yield
 
 
 @contextmanager
 def powersgd_in_buckets(loop: Loop, setting: Setting) -> Iterator[None]:
-    """Time PowerSGD without its uncompressed first steps. The rank grows with the width, to keep its fraction of bytes.
+    """Time PowerSGD without its uncompressed first steps. The rank is scaled down with the width of the model.
 
     Over Gloo the hook starts the all-reduces of several buckets in an order that differs between the workers. With a
     group for each bucket, the exchange can overlap the backward pass, as it does over NCCL.
     """
-    rank = setting.rank * loop.parameters[0].shape[1] // WIDTH_OF_RANKS
+    rank = setting.rank // math.isqrt(loop.scale)
     options = {"start_powerSGD_iter": 2, "batch_tensors_with_same_shape": True}
     states = [powerSGD_hook.PowerSGDState(dist.new_group(), rank, **options) for _ in range(MOST_BUCKETS)]
 

@@ -15,7 +15,7 @@ from torch.nn.utils import parameters_to_vector
 
 from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.training import Run, seed_batch
-from benchmarks.end_to_end.baselines.libraries import EXACT_STEPS_OF_POWERSGD, divided
+from benchmarks.end_to_end.baselines.libraries import divided
 from benchmarks.end_to_end.baselines.settings import Setting
 
 Update = Callable[[int], None]
@@ -94,31 +94,6 @@ def fp16_hook(replicas: Replicas, setting: Setting) -> Update:
     return update
 
 
-def powersgd(replicas: Replicas, setting: Setting) -> Update:
-    """Return PowerSGD's update. It is linear in each worker's gradient and error, so it needs only their means."""
-    errors = torch.zeros_like(replicas.weights[0])
-    matrices = [error for error in replicas.split(errors).values() if error.ndim == 2]
-    factors = [torch.randn(matrix.shape[1], setting.rank) for matrix in matrices]
-
-    def compress(mean: Tensor) -> None:
-        gradients = [gradient for gradient in replicas.split(mean).values() if gradient.ndim == 2]
-        for gradient, error, right in zip(gradients, matrices, factors, strict=True):
-            error.add_(gradient)
-            left = torch.linalg.qr(error @ right).Q
-            right.copy_(error.T @ left)
-            error.sub_(gradient.copy_(left @ right.T))
-
-    def update(batches: int) -> None:
-        if batches % setting.period == 0:
-            mean = replicas.gradients.mean(0) / setting.period
-            if batches // setting.period > EXACT_STEPS_OF_POWERSGD:
-                compress(mean)
-            replicas.gradients[:] = mean
-            replicas.step()
-
-    return update
-
-
 def post_local_sgd(replicas: Replicas, setting: Setting) -> Update:
     def update(batches: int) -> None:
         replicas.step()
@@ -165,4 +140,4 @@ def torchft(replicas: Replicas, setting: Setting) -> Update:
     return update
 
 
-UPDATES = {each.__name__: each for each in (alone, fp16_hook, powersgd, post_local_sgd, hivemind, torchft)}
+UPDATES = {each.__name__: each for each in (alone, fp16_hook, post_local_sgd, hivemind, torchft)}

@@ -1,21 +1,24 @@
 """The texts, the chart and the targets of docs/studies/baselines.md."""
 
-import math
 from collections.abc import Iterator
 from functools import cache
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.convergence.results import FOLDER as CONVERGENCE
 from benchmarks.end_to_end.baselines.settings import (
     AGREEMENT,
     CHECKED_NETWORK,
     LIBRARIES,
+    LOW_RANK_SPEC,
+    MICRO_BATCHES,
     NETWORKS,
     OF_LIBRARIES,
+    OF_POWERSGD,
     OF_RELAXC,
     ONE_HOST,
-    SEEDS,
+    RANKS,
     STEPS,
     TIMES,
     TRIALS,
@@ -25,11 +28,13 @@ from benchmarks.end_to_end.baselines.settings import (
 )
 from benchmarks.end_to_end.baselines.study import Result, Study, is_outdated, timed_step
 from benchmarks.support import plots
+from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-DEFAULT, NAMED, HOOK, DDP = "relaxc run", "relaxc run --spec", "DDP with the fp16 hook", "DDP"
-NOT_TIMED = "not timed yet"
+DEFAULT, NAMED, HOOK, DDP = "relaxc run", "relaxc run --spec, local steps", "DDP with the fp16 hook", "DDP"
+LOW_RANK, POWERSGD = f"relaxc run --spec {LOW_RANK_SPEC}", "DDP with PowerSGD"
+ACCUMULATING = "relaxc run, with gradient accumulation"
 
 
 @cache
@@ -42,7 +47,10 @@ def results(network: Network) -> dict[str, Result]:
     """Return the result of each row. The fp16 hook counts as exact, and so it has DDP's step count."""
     return {
         DEFAULT: study().of_spec(network.default, network),
+        ACCUMULATING: study().of_spec(network.default, network, MICRO_BATCHES),
         NAMED: study().of_spec(network.named, network),
+        LOW_RANK: study().of_low_rank(network),
+        POWERSGD: study().of_powersgd(network),
         **{library.name: study().of_library(library, network) for library in (*LIBRARIES, ONE_HOST)},
         HOOK: Result(Setting("fp16_hook"), (STEPS,), timed_step(network, "fp16_hook")),
         DDP: Result(Setting("ddp"), (STEPS,), timed_step(network, "ddp")),
@@ -50,17 +58,18 @@ def results(network: Network) -> dict[str, Result]:
 
 
 def speed_ups(network: Network) -> dict[str, float]:
-    """Return DDP's time to the loss, divided by each row's time. A row without a step time has 0."""
+    """Return DDP's time to the loss, divided by each row's time."""
     return {name: results(network)[DDP].seconds / result.seconds for name, result in results(network).items()}
 
 
 def best_baseline(network: Network) -> str:
     """Return the fastest library other than relaxc."""
-    return max((library.name for library in LIBRARIES), key=speed_ups(network).get)
+    return max(POWERSGD, *(library.name for library in LIBRARIES), key=speed_ups(network).get)
 
 
 def format_speed_up(value: float) -> str:
-    return f"{value:.{2 if value < 3 else 1 if value < 30 else 0}f}" if value else NOT_TIMED
+    """Round to two digits, since the step counts vary by a few percent between seeds."""
+    return f"{value:.1f}" if value < 10 else f"{value:.0f}"
 
 
 def describe(setting: Setting | str) -> str:
@@ -75,7 +84,8 @@ def speed_up_table() -> str:
     columns = [speed_ups(network) for network in NETWORKS]
 
     def cell(name: str, column: dict[str, float]) -> str:
-        return ("**{}**" if column[name] == max(column.values()) else "{}").format(format_speed_up(column[name]))
+        text = format_speed_up(column[name])
+        return f"**{text}**" if text == format_speed_up(max(column.values())) else text
 
     header = ["speed-up over DDP", *(network.name for network in NETWORKS)]
     text = table(header, ([name, *(cell(name, column) for column in columns)] for name in columns[0]))
@@ -88,7 +98,7 @@ def verdicts() -> str:
     def line(network: Network) -> str:
         by_row, other = speed_ups(network), best_baseline(network)
         rows = {"`relaxc run`": DEFAULT, f"`--spec {network.named}`": NAMED, "one host alone": ONE_HOST.name}
-        times = (f"{name} {by_row[other] / by_row[row]:.2f}" for name, row in rows.items() if by_row[row])
+        times = (f"{name} {by_row[other] / by_row[row]:.1f}" for name, row in rows.items())
         return f"- **{network.name}:** {other} is the best other library. Relative to its time: {', '.join(times)}."
 
     return "\n".join(map(line, NETWORKS))
@@ -97,11 +107,17 @@ def verdicts() -> str:
 def details() -> str:
     def line(network: Network, name: str, result: Result) -> list[object]:
         counts = ", ".join(f"{each:.0f}" for each in result.counts)
-        step = f"{result.step:.3g}" if result.step < math.inf else NOT_TIMED
-        return [network.name, name, describe(result.setting), counts, step]
+        return [network.name, name, describe(result.setting), counts, f"{result.step:.3g}"]
 
-    header = ["network", "row", "setting", f"step count with {len(SEEDS)} seeds", "seconds of a step"]
+    header = ["network", "row", "setting", "step count of each seed", "seconds of a step"]
     return table(header, (line(network, *each) for network in NETWORKS for each in results(network).items()))
+
+
+def wide_counts() -> str:
+    settings = {f"PowerSGD, rank {rank}": Setting("powersgd", rank=rank) for rank in RANKS}
+    settings |= {f"`{spec}`": spec for spec in (LOW_RANK_SPEC, "two_bits", "late_updates")}
+    rows = ([name, f"{study().wide_count(setting):.0f}"] for name, setting in settings.items())
+    return table(["method", f"step count from distilgpt2, if DDP has {STEPS}"], rows)
 
 
 def trials() -> str:
@@ -111,22 +127,22 @@ def trials() -> str:
     )
     return (
         f"The history of our result files has {TRIALS} drafts and versions of `late_updates` and `late_signs`. "
-        f"Each library gets as many trials:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
+        "Each library gets as many trials. torchft and hivemind get a few more, with the shorter periods that 8 bits "
+        f"allow:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
     )
 
 
 def agreement() -> str:
+    names = {library.first[0].library: library.name for library in LIBRARIES} | {"powersgd": POWERSGD}
+
     def line(setting: Setting, real: float, equivalent: float) -> list[str]:
-        (name,) = (library.name for library in LIBRARIES if library.first[0].library == setting.library)
-        return [name, describe(setting), f"{real:.4f}", f"{equivalent:.4f}"]
+        return [names[setting.library], describe(setting), f"{real:.4f}", f"{equivalent:.4f}"]
 
     rows = (line(Setting(**row["setting"]), row["real"], row["equivalent"]) for row in AGREEMENT.rows())
     return table(["library", "setting", "loss with the real library", "loss with the equivalent"], rows)
 
 
 def whole_run() -> str:
-    if not WHOLE_RUN.rows():
-        return "This check has not run yet, so the error of the estimate is unknown."
     row = WHOLE_RUN.one(spec=CHECKED_NETWORK.named)
     estimate = row["steps"] * row["step"]
     return (
@@ -142,7 +158,7 @@ def whole_run() -> str:
 
 
 def speed_up(figure: Figure) -> None:
-    figure.set_size_inches(9.6, 2.6)
+    figure.set_size_inches(9.6, 2.9)
     for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS, strict=True):
         draw_bars(axes, network)
     figure.supxlabel("estimated speed-up over DDP (dashed line), to the same loss on 4 hosts", fontsize=9.5)
@@ -153,9 +169,10 @@ def draw_bars(axes: Axes, network: Network) -> None:
     bars = {
         HOOK: (HOOK, "", plots.OTHER),
         ONE_HOST.name: (ONE_HOST.name, "", plots.OTHER),
+        POWERSGD: (POWERSGD, describe(results(network)[POWERSGD].setting), plots.OTHER),
         "best other library, tuned": (other, other, plots.BASELINE),
         DEFAULT: (DEFAULT, network.default, plots.RELAXC),
-        NAMED: (NAMED, network.named, plots.RELAXC),
+        "relaxc run --spec": (NAMED, network.named, plots.RELAXC),
     }
     longest = max(by_row[row] for row, _, _ in bars.values())
     for place, (row, note, colour) in enumerate(bars.values()):
@@ -182,12 +199,15 @@ TEXTS = {
     "speed_ups": speed_up_table,
     "verdicts": verdicts,
     "details": details,
+    "wide_counts": wide_counts,
     "trials": trials,
     "agreement": agreement,
     "whole_run": whole_run,
 }
 SOURCES = {
-    **dict.fromkeys(("speed_ups", "details"), (TIMES, OF_RELAXC, OF_LIBRARIES)),
+    **dict.fromkeys(("speed_ups", "details"), (TIMES, OF_RELAXC, OF_LIBRARIES, OF_POWERSGD)),
+    "wide_counts": [OF_POWERSGD, Results(CONVERGENCE / "results.jsonl")],
+    "whole_run": [WHOLE_RUN],
     "trials": [OF_LIBRARIES],
     "agreement": [AGREEMENT],
 }

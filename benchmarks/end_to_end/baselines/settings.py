@@ -8,16 +8,28 @@ from typing import Any
 from benchmarks.step_time.steps.timing import Cluster
 from benchmarks.support.results import Results, Row
 
-OF_RELAXC, OF_LIBRARIES, AGREEMENT = Results.of_scripts(__file__, "relaxc", "libraries", "agreement")
-TIMES, WHOLE_RUN = Results.of_scripts(__file__, "times", "whole_run")
-RUNS, SEEDS = (1, 2), (0, 1, 2)
+OF_RELAXC, OF_LIBRARIES, OF_POWERSGD = Results.of_scripts(__file__, "relaxc", "libraries", "powersgd")
+TIMES, WHOLE_RUN, AGREEMENT = Results.of_scripts(__file__, "times", "whole_run", "agreement")
+SEEDS = (0, 1, 2)
 TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
 """Two tasks of benchmarks/convergence. This study trains them longer, since a short run is unfair to long periods."""
+WIDE_TASK = "distilgpt2"
+"""The task of benchmarks/convergence from which the low-rank methods take their step counts. It has GPT-2's width."""
+LOW_RANK_SPEC = "low_rank"
+RANKS = (8, 16, 32)
+"""The ranks of PowerSGD at GPT-2's width. The scaled model has an eighth of this width, so 8 is its lowest rank."""
 TRIALS = 38
 """The variants of `late_updates` and `late_signs` in the git history of results.jsonl: 14 drafts and 13 versions in
 benchmarks/convergence/library, and 11 drafts in benchmarks/convergence."""
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
+MICRO_BATCHES = 8
+"""The row with gradient accumulation divides the computation of a step into this many micro-batches."""
+QUANTIZED_FRACTION = {"torchft": 8 / 32, "hivemind": 8 / 16}
+"""The fraction of its timed exchange that a library needs with 8 bits. These libraries are timed with 32 and 16 bits.
+
+torchft's quantization needs a GPU. In favour of both libraries, quantization is assumed to cost no time and no steps.
+"""
 
 
 @dataclass(frozen=True)
@@ -27,9 +39,6 @@ class Network:
     Attributes:
         key: The name in result files.
         name: The name in tables.
-        scale: The factor by which the model and the bandwidth are scaled down.
-            See benchmarks/step_time/steps/timing.py.
-        ranks: The ranks of PowerSGD that are timed.
         default: The plan that the autotuner picks.
         named: The spec with local steps that `relaxc predict` ranks first.
     """
@@ -37,16 +46,14 @@ class Network:
     key: str
     name: str
     cluster: Cluster
-    scale: int
-    ranks: tuple[int, ...]
     default: str
     named: str
 
 
 NETWORKS = (
-    Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, (2, 4), "four_bits", "late_updates"),
-    Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, (1, 2, 4), "two_bits", "late_updates"),
-    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, (1,), "two_bits", "late_signs"),
+    Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), "four_bits", "late_updates"),
+    Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), "two_bits", "late_updates"),
+    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), "two_bits", "late_signs"),
 )
 CHECKED_NETWORK = NETWORKS[1]
 """whole_run.py checks the estimate for the named spec of this network."""
@@ -57,7 +64,7 @@ class Setting:
     """One way to train with another library, or with one host alone.
 
     Attributes:
-        library: The name of a function in libraries.py, and of its equivalent in replicas.py.
+        library: The name of a function in libraries.py.
         period: The batches from one exchange of the whole model to the next. DDP accumulates them.
         rate: The learning rate, as a multiple of DDP's best one.
         rank: The rank of PowerSGD.
@@ -88,7 +95,7 @@ class Setting:
     @property
     def accumulated(self) -> int:
         """The batches in a step of the optimizer."""
-        return self.period if self.library in ("fp16_hook", "powersgd") else 1
+        return self.period if self.library == "fp16_hook" else 1
 
     def outer_momentum(self, round_number: int) -> float:
         return min(self.momentum, round_number / (round_number + self.ramp))
@@ -107,11 +114,14 @@ class Library:
         name: The name in tables.
         first: The first trials.
         values: The values that each further trial may give to a field of a setting, in ascending order.
+        for_8_bits: Trials with the shorter periods that 8 bits allow. They come on top of `trials`.
+        trials: The number of the first and the further trials together.
     """
 
     name: str
     first: tuple[Setting, ...]
     values: Mapping[str, tuple[Any, ...]] = field(hash=False)
+    for_8_bits: tuple[Setting, ...] = ()
     trials: int = TRIALS
 
     def neighbours(self, setting: Setting) -> Iterator[Setting]:
@@ -128,6 +138,7 @@ BATCHES = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
 OUR_OUTER_OPTIMIZER = {"outer_rate": 0.7, "momentum": 0.75, "ramp": 10}
 """The defaults of `relax updates`."""
 _STREAMS = ((4, 2, 1.0), (24, 6, 0.5), (144, 6, 1.0))
+_TUNED_TORCHFT = Setting("torchft", overlap=1.0, outer_rate=0.7, momentum=0.5, ramp=10)
 
 # The first trials of a library have a period for each network. An exchange of the model in f32 takes about as long
 # as 1.3, 13 and 130 steps.
@@ -151,26 +162,33 @@ TORCHFT = Library(
         "ramp": (0, 10),
         "keep": (0.0, 0.5),
     },
+    for_8_bits=(
+        *(
+            replace(_TUNED_TORCHFT, period=period, fragments=fragments)
+            for period, fragments in ((2, 1), (4, 2), (6, 2), (8, 4), (36, 4), (36, 6), (48, 6))
+        ),
+        replace(_TUNED_TORCHFT, period=36, fragments=6, outer_rate=1.0, momentum=0.75),
+    ),
 )
 HIVEMIND = Library(
     "hivemind",
     tuple(Setting("hivemind", period, 1.4, overlap=1.0) for period in (1, 8, 80)),
     {"period": (1, 2, 3, 4, 6, 8, 12, 16, 24, 40, 60, 80, 120, 240), "rate": RATES, "overlap": (0.0, 0.5, 1.0)},
+    for_8_bits=tuple(
+        Setting("hivemind", period, rate, overlap=overlap)
+        for period, rate in ((4, 1.0), (40, 0.7), (60, 0.7))
+        for overlap in (0.5, 1.0)
+    ),
 )
 POST_LOCAL = Library(
     "post-local SGD",
     tuple(Setting("post_local_sgd", period, 1.4) for period in (8, 40, 240)),
     {"period": (2, 4, 8, 12, 16, 24, 40, 60, 120, 240, 480), "rate": RATES},
 )
-POWERSGD = Library(
-    "DDP with PowerSGD",
-    (Setting("powersgd", rank=4), Setting("powersgd", rank=2), Setting("powersgd", 4, rank=1)),
-    {"rank": (1, 2, 4), "period": BATCHES, "rate": RATES},
-)
 ACCUMULATION = Library(
-    "DDP with accumulation",
+    "DDP with larger batches",
     tuple(Setting("fp16_hook", period, 1.4) for period in (2, 6, 16)),
     {"period": BATCHES, "rate": RATES},
 )
-LIBRARIES = (TORCHFT, HIVEMIND, POST_LOCAL, POWERSGD, ACCUMULATION)
+LIBRARIES = (TORCHFT, HIVEMIND, POST_LOCAL, ACCUMULATION)
 ONE_HOST = Library("one host alone", (Setting("alone"),), {"rate": RATES}, trials=4)

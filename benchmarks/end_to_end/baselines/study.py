@@ -20,14 +20,19 @@ from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.end_to_end.baselines import replicas
 from benchmarks.end_to_end.baselines.settings import (
+    LOW_RANK_SPEC,
     NETWORKS,
     OF_LIBRARIES,
+    OF_POWERSGD,
     OF_RELAXC,
+    QUANTIZED_FRACTION,
+    RANKS,
     SEEDS,
     STEPS,
     TEST_TASK,
     TIMES,
     TUNING_TASK,
+    WIDE_TASK,
     Library,
     Network,
     Setting,
@@ -59,8 +64,7 @@ def program_hash(spec: str) -> str:
 
 def is_outdated(row: Row) -> bool:
     """Return whether a saved step time is of a spec whose program has changed since."""
-    specs = {spec for network in NETWORKS for spec in (network.default, network.named)}
-    return row["method"] in specs and row.get("program") != program_hash(row["method"])
+    return "program" in row and row["program"] != program_hash(row["method"])
 
 
 def timed_name(setting: Setting) -> str:
@@ -68,10 +72,9 @@ def timed_name(setting: Setting) -> str:
     return f"{setting.library}, rank {setting.rank}" if setting.rank else setting.library
 
 
-def timed_step(network: Network, method: str) -> float:
-    """Return the mean seconds of a step in the saved runs, or infinity if the method has none on this network."""
-    rows = TIMES.rows(network=network.key, method=method)
-    return fmean(row["step"] for row in rows) if rows else math.inf
+def timed_step(network: Network, method: str, micro_batches: int = 1) -> float:
+    """Return the saved seconds of a step."""
+    return TIMES.one(network=network.key, method=method, micro_batches=micro_batches)["step"]
 
 
 def step_time(network: Network, setting: Setting) -> float:
@@ -81,7 +84,15 @@ def step_time(network: Network, setting: Setting) -> float:
     """
     computing = timed_step(network, "alone")
     exchange = timed_step(network, timed_name(setting)) - computing
+    exchange *= QUANTIZED_FRACTION.get(setting.library, 1)
     return computing + max(0.0, exchange - setting.fragments * setting.delay * computing) / setting.period
+
+
+def count_for(loss: float, task: Task, seed: int, saved: SavedRuns) -> float:
+    """Return the steps that a method needs where DDP needs STEPS, if the method ends the task with this loss."""
+    scale = [(run.task.steps, saved.loss(run)) for run in ddp_runs(task, seed)]
+    efficiency = steps_for(loss, scale) / task.steps
+    return STEPS / efficiency if efficiency else math.inf
 
 
 class Study:
@@ -91,6 +102,7 @@ class Study:
         self._trains, self._of_relaxc = trains, SavedRuns(OF_RELAXC.path, math.inf if trains else 0)
         self._counts: dict[tuple[Task, Setting | str, int], float] = {}
         self._trials: dict[Library, list[Setting]] = {}
+        self._of_convergence = SavedRuns(minutes=0)
 
     @cached_property
     def tuning_task(self) -> Task:
@@ -109,30 +121,27 @@ class Study:
             OF_LIBRARIES.measure(lambda: {"loss": replicas.train(Run(task, seed=seed), setting)}, **key)
         return OF_LIBRARIES.one(**key)["loss"] or math.inf
 
-    def count_for(self, loss: float, task: Task, seed: int) -> float:
-        """Return the steps that a training needs for DDP's last loss, if it reaches `loss` in `task.steps` steps."""
-        scale = [(run.task.steps, self._of_relaxc.loss(run)) for run in ddp_runs(task, seed)]
-        efficiency = steps_for(loss, scale) / task.steps
-        return task.steps / efficiency if efficiency else math.inf
-
     def count(self, task: Task, setting: Setting | str, seed: int = SEEDS[0]) -> float:
         """Return the batches that each worker needs for DDP's last loss with the same seed."""
         key = task, setting, seed
         if key not in self._counts:
-            self._counts[key] = self.count_for(self.loss(*key), task, seed)
+            self._counts[key] = count_for(self.loss(*key), task, seed, self._of_relaxc)
         return self._counts[key]
 
     def trials(self, library: Library) -> list[Setting]:
         """Return the settings that the tuning tries. The networks take turns, and each trial counts for all of them.
 
         A trial is a random untried neighbour of a tried setting. Of the settings that still have such a neighbour, the
-        fastest setting on the current network is used.
+        fastest setting on the current network is used. Saved trials count as tried, so new step times don't start a new
+        search.
         """
-        tried = self._trials.setdefault(library, list(library.first))
-        while len(tried) < library.trials:
+        if library not in self._trials:
+            self._trials[library] = list(dict.fromkeys([*library.first, *library.for_8_bits, *_saved_trials(library)]))
+        tried = self._trials[library]
+        while len(tried) < library.trials + len(library.for_8_bits):
             network = NETWORKS[len(tried) % len(NETWORKS)]
             untried = (
-                [each for each in library.neighbours(best) if each not in tried and step_time(network, each) < math.inf]
+                [each for each in library.neighbours(best) if each not in tried]
                 for best in self._ranked(tried, network)
             )
             tried.append(random.Random(len(tried)).choice(next(filter(None, untried))))
@@ -151,9 +160,32 @@ class Study:
         setting = min(tuned, replace(tuned, rate=1.0), key=lambda each: self.count(self.test_task, each))
         return Result(setting, self._counts_of_seeds(setting), step_time(network, setting))
 
-    def of_spec(self, spec: str, network: Network) -> Result:
+    def of_spec(self, spec: str, network: Network, micro_batches: int = 1) -> Result:
         """Return the result of relaxc, which keeps DDP's learning rate as an unchanged script does."""
-        return Result(spec, self._counts_of_seeds(spec), timed_step(network, spec))
+        return Result(spec, self._counts_of_seeds(spec), timed_step(network, spec, micro_batches))
+
+    def of_powersgd(self, network: Network) -> Result:
+        """Return the result of PowerSGD with the rank that is fastest on this network."""
+        settings = (Setting("powersgd", rank=rank) for rank in RANKS)
+        results = (Result(each, (self.wide_count(each),), step_time(network, each)) for each in settings)
+        return min(results, key=lambda result: result.seconds)
+
+    def of_low_rank(self, network: Network) -> Result:
+        return Result(LOW_RANK_SPEC, (self.wide_count(LOW_RANK_SPEC),), timed_step(network, LOW_RANK_SPEC))
+
+    def wide_count(self, setting: Setting | str) -> float:
+        """Return the step count of PowerSGD or of a spec, from its saved run of WIDE_TASK."""
+        task = TASKS[WIDE_TASK]
+        if isinstance(setting, str):
+            loss = self._of_convergence.loss(Run(task, setting))
+        else:
+            loss = OF_POWERSGD.one(task=task.name, rank=setting.rank)["loss"]
+        return count_for(loss, task, SEEDS[0], self._of_convergence)
 
     def _counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
         return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)
+
+
+def _saved_trials(library: Library) -> list[Setting]:
+    settings = (Setting(**row["setting"]) for row in OF_LIBRARIES.rows(task=TUNING_TASK))
+    return [setting for setting in settings if setting.library == library.first[0].library]

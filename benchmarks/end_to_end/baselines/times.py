@@ -17,13 +17,21 @@ import torch.distributed as dist
 
 import relaxc
 from benchmarks.end_to_end.baselines import libraries
-from benchmarks.end_to_end.baselines.settings import NETWORKS, RUNS, TIMES, Network, Setting
+from benchmarks.end_to_end.baselines.settings import (
+    LOW_RANK_SPEC,
+    MICRO_BATCHES,
+    NETWORKS,
+    RANKS,
+    TIMES,
+    Network,
+    Setting,
+)
 from benchmarks.end_to_end.baselines.study import is_outdated, program_hash, timed_name
 from benchmarks.step_time.steps import timing
-from benchmarks.step_time.steps.timing import Cluster, on_cluster
+from benchmarks.step_time.steps.timing import SCALE, Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers
 from benchmarks.support.environments import in_environment
-from benchmarks.support.gpt2 import gpt2_layers
+from benchmarks.support.gpt2 import gpt2_layers, matrices_at_full_size
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from relaxc.plan.manifest import ModelTrace
@@ -32,81 +40,97 @@ RESULTS = TIMES
 TIMED = (
     *map(Setting, ("alone", "ddp", "fp16_hook", "post_local_sgd", "hivemind")),
     Setting("torchft", outer_rate=1.0, momentum=0.5),
+    *(Setting("powersgd", rank=rank) for rank in RANKS),
 )
 FOR_TIMING = {"powersgd": "powersgd_in_buckets", "hivemind": "hivemind_in_one_tensor"}
 """By library, the function of libraries.py that is timed in place of the function for training."""
-TIMED_SECONDS, LEAST_STEPS = 10, 3
-LOW_RANK_SCALE = 64
-"""The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""
+TIMED_SECONDS = 10
+"""After its warm-up, a method is timed for at least this long."""
 
 
 def measure() -> None:
-    """Time all methods in turns. A spec is timed again if its program has changed."""
-    for number in RUNS:
-        for index, network in enumerate(NETWORKS):
-            key = {"network": network.key, "number": number}
-            for setting in (*TIMED, *(Setting("powersgd", rank=rank) for rank in network.ranks)):
-                arguments = {"network": index, "setting": setting.changes()}
-                run = partial(in_environment, setting.library, __name__, arguments)
-                RESULTS.measure(run, **key, method=timed_name(setting))
-            for spec in (network.default, network.named):
-                RESULTS.measure(partial(_row_of_spec, spec, network), **key, method=spec, program=program_hash(spec))
+    """Time each method on each network. A spec is timed again if its program has changed."""
     RESULTS.forget(is_outdated)
+    for index, network in enumerate(NETWORKS):
+        for setting in TIMED:
+            run = partial(in_environment, setting.library, __name__, {"network": index, "setting": setting.changes()})
+            RESULTS.measure(run, network=network.key, method=timed_name(setting), micro_batches=1)
+        for spec in (network.default, network.named, LOW_RANK_SPEC):
+            _measure_spec(spec, network, micro_batches=1)
+        _measure_spec(network.default, network, MICRO_BATCHES)
+
+
+def _measure_spec(spec: str, network: Network, micro_batches: int) -> None:
+    def row() -> Row:
+        step = time_spec(spec, network.cluster, gpt2_layers(SCALE), SCALE, micro_batches)
+        return {"step": step, "program": program_hash(spec)}
+
+    RESULTS.measure(row, network=network.key, method=spec, micro_batches=micro_batches)
 
 
 class EmulatedLoop:
     """A training loop on the emulated accelerator. It has the attributes of `libraries.Loop`."""
 
-    def __init__(self, layers: Layers, seconds: float, scale: int) -> None:
+    def __init__(self, layers: Layers, seconds: float, scale: int, micro_batches: int = 1) -> None:
         torch.manual_seed(0)
-        self.module = self.model = Accelerated(layers, seconds)
+        self.module = self.model = Accelerated(layers, seconds / micro_batches)
+        self.micro_batches = micro_batches
         self.parameters, self.scale = list(self.model.parameters()), scale
         self.optimizer = torch.optim.SGD(self.parameters, lr=1e-6, momentum=0.9, fused=True)
 
     def step(self) -> None:
+        if self.micro_batches > 1:
+            self._accumulate()
         self.module(torch.zeros(())).backward()
         self.optimizer.step()
         self.optimizer.zero_grad()
+
+    def _accumulate(self) -> None:
+        """Compute all micro-batches but the last one, without an exchange."""
+        for parameter in self.parameters:
+            parameter.grad = torch.zeros_like(parameter)  # or autograd would change the layers' fixed gradients
+        with self.module.no_sync():
+            for _ in range(self.micro_batches - 1):
+                self.module(torch.zeros(())).backward()
 
 
 def time_library(network: Network, setting: Setting) -> Row:
     """Return the seconds of all `timed` steps on the slowest worker, and their median as `step`."""
     cluster = network.cluster
-    scale = LOW_RANK_SCALE if setting.rank and cluster.mbit <= 1000 else network.scale
 
     def on_worker() -> Row:
-        loop, steps = EmulatedLoop(gpt2_layers(scale), cluster.seconds, scale), []
+        loop, steps = EmulatedLoop(gpt2_layers(SCALE), cluster.seconds, SCALE), []
         with getattr(libraries, FOR_TIMING.get(setting.library, setting.library))(loop, setting):
             dist.barrier()
-            while len(steps) <= LEAST_STEPS or sum(steps[1:]) < TIMED_SECONDS:
+            while sum(steps[1:]) < TIMED_SECONDS:
                 start = time.monotonic()
                 loop.step()
                 dist.all_reduce(seconds := torch.tensor(time.monotonic() - start), dist.ReduceOp.MAX)
                 steps.append(seconds.item())
         return {"step": rounded(median(steps[1:])), "timed": [rounded(step) for step in steps[1:]]}
 
-    timing.prepare({}, scale)
-    return on_cluster(cluster, on_worker, scale)
+    timing.prepare({}, SCALE)
+    return on_cluster(cluster, on_worker)
 
 
-def _row_of_spec(spec: str, network: Network) -> Row:
-    return {"step": time_spec(spec, network.cluster, gpt2_layers(network.scale), network.scale)}
-
-
-def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
+def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int, micro_batches: int = 1) -> float:
     """Return the mean seconds of a step with a spec, over whole periods after the first exchange."""
     period = timing.period_of(spec, cluster.hosts)
 
     def on_worker() -> Row:
-        loop = EmulatedLoop(layers, cluster.seconds, scale)
+        loop = EmulatedLoop(layers, cluster.seconds, scale, micro_batches)
+        plan = timing.scaled_plan(spec, scale)
         options = {"bucket_cap_mb": 25 / scale, "init_sync": False}
         options["sample"] = ModelTrace(failure="the benchmark leaves the trace out")
-        loop.module = relaxc.DistributedDataParallel(loop.model, spec=timing.scaled_plan(spec, scale), **options)
-        steps = max(LEAST_STEPS, TIMED_SECONDS / timing.mean_seconds(loop.step, 2, period))
+        if plan.manifest.has_matrices:
+            options["check_every"] = 0  # The emulated matrix products compute nothing, so the workers' weights differ.
+        loop.module = relaxc.DistributedDataParallel(loop.model, spec=plan, **options)
+        steps = TIMED_SECONDS / timing.mean_seconds(loop.step, 2, period)
         return {"step": timing.mean_seconds(loop.step, 0, period * math.ceil(steps / period))}
 
     timing.prepare({spec: timing.Method(spec)}, scale)
-    return on_cluster(cluster, on_worker, scale)["step"]
+    with matrices_at_full_size(scale):
+        return on_cluster(cluster, on_worker, scale)["step"]
 
 
 if __name__ == "__main__":  # in the environment of a library
