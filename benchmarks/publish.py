@@ -5,8 +5,8 @@ Each folder of benchmarks/ that has result files also has a module `report` with
 - `TEXTS` maps a name to a function that returns Markdown. The text replaces the lines between
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
-- `SOURCES` maps the name of each text that has a table to its result files. A line below the text links to these files,
-  and names the versions of relaxc that their runs were measured with.
+- `SOURCES` maps the name of a text to its result files. Each table needs an entry. A line below the text
+  links to these files, and names the versions of relaxc that their runs were measured with.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -41,12 +41,21 @@ def documents() -> list[Path]:
     return sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 
 
-def provenance(sources: Sequence[Results], document: Path) -> str:
-    """Return the line that names the versions of the runs in the `sources`, with links relative to the document."""
-    versions = {row["version"] for results in sources for row in results.rows()}
+def versions_of(results: Results) -> str:
+    """Return the version of a file's runs, or a range such as "0.5.0 to 0.6.0"."""
+    versions = {row["version"] for row in results.rows()}
     oldest, *newer = sorted(versions, key=lambda version: tuple(map(int, version.split("."))))
-    links = (f"[{results.path.name}]({os.path.relpath(results.path, document.parent)})" for results in sources)
-    return f"*Measured with relaxc {' to '.join([oldest, *newer[-1:]])}: {', '.join(links)}.*"
+    return " to ".join([oldest, *newer[-1:]])
+
+
+def provenance(sources: Sequence[Results], document: Path) -> str:
+    """Return the line that names the versions of each result file, with links relative to the document."""
+    by_versions: dict[str, list[str]] = {}
+    for results in sources:
+        link = f"[{results.path.name}]({os.path.relpath(results.path, document.parent)})"
+        by_versions.setdefault(versions_of(results), []).append(link)
+    groups = (f"{versions}: {', '.join(links)}" for versions, links in by_versions.items())
+    return f"*Measured with relaxc {'; '.join(groups)}.*"
 
 
 def with_results(document: Path, selected: Sequence[str]) -> str:

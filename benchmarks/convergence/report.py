@@ -130,5 +130,6 @@ TEXTS = {
 SOURCES = {
     **{name: [RESULTS] for name in TEXTS.keys() - {"tasks", "muon"}},
     **{name: [LIBRARY_RESULTS] for name in library.TEXTS},
+    **{name: [RESULTS, LIBRARY_RESULTS] for name in ("fewer_bits", "fewer_rounds")},
 }
 PLOTS = guides.PLOTS | library.PLOTS

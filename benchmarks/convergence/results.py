@@ -62,7 +62,7 @@ class SavedRuns:
 
     def _measure(self, run: Run) -> None:
         if time.monotonic() >= self._end:
-            raise OutOfTimeError
+            raise OutOfTimeError(f"{self._path} has no run of {run.spec} on {run.task.name}; run its benchmark")
         task, start = run.task, _processor_seconds()
         row = {
             "task": task.name,

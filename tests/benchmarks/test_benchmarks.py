@@ -154,8 +154,11 @@ def test_each_table_of_results_has_rows_and_names_its_version() -> None:
 def test_a_table_names_the_oldest_and_the_newest_version_of_its_runs(tmp_path: Path) -> None:
     results = Results(tmp_path / "runs.jsonl")
     results.path.write_text("".join(f'{{"version": "0.{minor}.0"}}\n' for minor in (10, 8, 9)))
-    line = publish.provenance([results], tmp_path / "docs" / "page.md")
-    assert line == "*Measured with relaxc 0.8.0 to 0.10.0: [runs.jsonl](../runs.jsonl).*"
+    (times := Results(tmp_path / "times.jsonl")).path.write_text('{"version": "0.9.0"}')
+    line = publish.provenance([results, times], tmp_path / "docs" / "page.md")
+    assert line == (
+        "*Measured with relaxc 0.8.0 to 0.10.0: [runs.jsonl](../runs.jsonl); 0.9.0: [times.jsonl](../times.jsonl).*"
+    )
 
 
 def test_only_forgotten_runs_are_measured_again(tmp_path: Path) -> None:
