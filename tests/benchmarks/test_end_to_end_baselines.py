@@ -56,7 +56,7 @@ def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ]
     (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, rows)))
     monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
-    monkeypatch.setattr(study, "OF_LIBRARIES", Results(tmp_path / "libraries.jsonl"))
+    monkeypatch.setattr(study, "LIBRARY_RESULTS", Results(tmp_path / "libraries.jsonl"))
 
 
 class InventedStudy(study.Study):
@@ -95,7 +95,7 @@ def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Se
 @pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
 def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:
     invented = InventedStudy(2.0, 2.0)
-    assert len(set(invented.trials(library))) == TRIALS + len(library.for_8_bits)
+    assert len(set(invented.trials(library))) == TRIALS + len(library.trials_for_8_bits)
     assert {task for task, _, _ in invented.trained} == {TUNING_TASK}
 
 
@@ -104,14 +104,14 @@ def test_saved_trials_are_not_replaced_by_a_new_search() -> None:
     saved = InventedStudy(0.5, 0.5).trials(POST_LOCAL)
     assert InventedStudy(2.8, 2.8).trials(POST_LOCAL) != saved
     rows = [{"task": TUNING_TASK, "setting": setting.changes()} for setting in saved]
-    study.OF_LIBRARIES.path.write_text("\n".join(map(json.dumps, rows)))
+    study.LIBRARY_RESULTS.path.write_text("\n".join(map(json.dumps, rows)))
     assert InventedStudy(2.8, 2.8).trials(POST_LOCAL) == saved
 
 
 @pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.key)
 def test_powersgd_has_its_fastest_rank_and_a_step_count_from_the_wide_model(network: Network) -> None:
     settings = [Setting("powersgd", rank=rank) for rank in RANKS]
-    seconds = [report.study().wide_count(each) * study.step_time(network, each) for each in settings]
+    seconds = [report.study().wide_model_count(each) * study.step_time(network, each) for each in settings]
     assert report.results(network)[report.POWERSGD].seconds == min(seconds)
 
 

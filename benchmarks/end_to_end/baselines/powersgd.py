@@ -1,7 +1,7 @@
 """Fine-tunes distilgpt2 with PowerSGD, in one process. agreement.py compares this training with torch's hook.
 
-A low rank costs a narrow model far more steps than a wide model, even at the same fraction of the bytes. So the
-low-rank methods take their step counts from a model that is as wide as the timed model, GPT-2.
+Low-rank compression slows convergence far more for a narrow model than for a wide model. So the low-rank methods take
+their step counts from a model that is as wide as the timed model, GPT-2.
 """
 
 from functools import partial
@@ -11,10 +11,10 @@ from torch import nn
 
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, trained_parameters
-from benchmarks.end_to_end.baselines.settings import OF_POWERSGD, RANKS, WIDE_TASK
+from benchmarks.end_to_end.baselines.settings import POWERSGD_RESULTS, RANKS, WIDE_TASK
 from benchmarks.support.results import Row
 
-RESULTS = OF_POWERSGD
+RESULTS = POWERSGD_RESULTS
 
 
 def measure() -> None:

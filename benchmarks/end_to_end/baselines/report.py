@@ -11,14 +11,14 @@ from benchmarks.end_to_end.baselines.settings import (
     AGREEMENT,
     CHECKED_NETWORK,
     LIBRARIES,
+    LIBRARY_RESULTS,
     LOW_RANK_SPEC,
     MICRO_BATCHES,
     NETWORKS,
-    OF_LIBRARIES,
-    OF_POWERSGD,
-    OF_RELAXC,
     ONE_HOST,
+    POWERSGD_RESULTS,
     RANKS,
+    RELAXC_RESULTS,
     STEPS,
     TIMES,
     TRIALS,
@@ -116,8 +116,8 @@ def details() -> str:
 def wide_counts() -> str:
     settings = {f"PowerSGD, rank {rank}": Setting("powersgd", rank=rank) for rank in RANKS}
     settings |= {f"`{spec}`": spec for spec in (LOW_RANK_SPEC, "two_bits", "late_updates")}
-    rows = ([name, f"{study().wide_count(setting):.0f}"] for name, setting in settings.items())
-    return table(["method", f"step count from distilgpt2, if DDP has {STEPS}"], rows)
+    rows = ([name, f"{study().wide_model_count(setting):.0f}"] for name, setting in settings.items())
+    return table(["method", f"step count on distilgpt2 (DDP = {STEPS})"], rows)
 
 
 def trials() -> str:
@@ -127,8 +127,8 @@ def trials() -> str:
     )
     return (
         f"The history of our result files has {TRIALS} drafts and versions of `late_updates` and `late_signs`. "
-        "Each library gets as many trials. torchft and hivemind get a few more, with the shorter periods that 8 bits "
-        f"allow:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
+        "Each library in this table gets as many trials. torchft and hivemind get a few more, with the shorter "
+        f"periods that 8 bits allow:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
     )
 
 
@@ -204,11 +204,12 @@ TEXTS = {
     "agreement": agreement,
     "whole_run": whole_run,
 }
+_OF_WIDE_MODEL = (POWERSGD_RESULTS, Results(CONVERGENCE / "results.jsonl"))
 SOURCES = {
-    **dict.fromkeys(("speed_ups", "details"), (TIMES, OF_RELAXC, OF_LIBRARIES, OF_POWERSGD)),
-    "wide_counts": [OF_POWERSGD, Results(CONVERGENCE / "results.jsonl")],
+    **dict.fromkeys(("speed_ups", "details"), (TIMES, RELAXC_RESULTS, LIBRARY_RESULTS, *_OF_WIDE_MODEL)),
+    "wide_counts": _OF_WIDE_MODEL,
     "whole_run": [WHOLE_RUN],
-    "trials": [OF_LIBRARIES],
+    "trials": [LIBRARY_RESULTS],
     "agreement": [AGREEMENT],
 }
 PLOTS = {"speed_up": speed_up}

@@ -8,7 +8,7 @@ from typing import Any
 from benchmarks.step_time.steps.timing import Cluster
 from benchmarks.support.results import Results, Row
 
-OF_RELAXC, OF_LIBRARIES, OF_POWERSGD = Results.of_scripts(__file__, "relaxc", "libraries", "powersgd")
+RELAXC_RESULTS, LIBRARY_RESULTS, POWERSGD_RESULTS = Results.of_scripts(__file__, "relaxc", "libraries", "powersgd")
 TIMES, WHOLE_RUN, AGREEMENT = Results.of_scripts(__file__, "times", "whole_run", "agreement")
 SEEDS = (0, 1, 2)
 TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
@@ -17,7 +17,7 @@ WIDE_TASK = "distilgpt2"
 """The task of benchmarks/convergence from which the low-rank methods take their step counts. It has GPT-2's width."""
 LOW_RANK_SPEC = "low_rank"
 RANKS = (8, 16, 32)
-"""The ranks of PowerSGD at GPT-2's width. The scaled model has an eighth of this width, so 8 is its lowest rank."""
+"""The ranks of PowerSGD at GPT-2's width. Timed runs divide the width and the rank by 8, so no rank can be below 8."""
 TRIALS = 38
 """The variants of `late_updates` and `late_signs` in the git history of results.jsonl: 14 drafts and 13 versions in
 benchmarks/convergence/library, and 11 drafts in benchmarks/convergence."""
@@ -26,7 +26,7 @@ COMPUTE_SECONDS = 0.5
 MICRO_BATCHES = 8
 """The row with gradient accumulation divides the computation of a step into this many micro-batches."""
 QUANTIZED_FRACTION = {"torchft": 8 / 32, "hivemind": 8 / 16}
-"""The fraction of its timed exchange that a library needs with 8 bits. These libraries are timed with 32 and 16 bits.
+"""Scales a measured exchange time to 8-bit messages. torchft is timed in f32, and hivemind in fp16.
 
 torchft's quantization needs a GPU. In favour of both libraries, quantization is assumed to cost no time and no steps.
 """
@@ -114,14 +114,14 @@ class Library:
         name: The name in tables.
         first: The first trials.
         values: The values that each further trial may give to a field of a setting, in ascending order.
-        for_8_bits: Trials with the shorter periods that 8 bits allow. They come on top of `trials`.
+        trials_for_8_bits: Trials with the shorter periods that 8 bits allow. They come on top of `trials`.
         trials: The number of the first and the further trials together.
     """
 
     name: str
     first: tuple[Setting, ...]
     values: Mapping[str, tuple[Any, ...]] = field(hash=False)
-    for_8_bits: tuple[Setting, ...] = ()
+    trials_for_8_bits: tuple[Setting, ...] = ()
     trials: int = TRIALS
 
     def neighbours(self, setting: Setting) -> Iterator[Setting]:
@@ -162,7 +162,7 @@ TORCHFT = Library(
         "ramp": (0, 10),
         "keep": (0.0, 0.5),
     },
-    for_8_bits=(
+    trials_for_8_bits=(
         *(
             replace(_TUNED_TORCHFT, period=period, fragments=fragments)
             for period, fragments in ((2, 1), (4, 2), (6, 2), (8, 4), (36, 4), (36, 6), (48, 6))
@@ -174,7 +174,7 @@ HIVEMIND = Library(
     "hivemind",
     tuple(Setting("hivemind", period, 1.4, overlap=1.0) for period in (1, 8, 80)),
     {"period": (1, 2, 3, 4, 6, 8, 12, 16, 24, 40, 60, 80, 120, 240), "rate": RATES, "overlap": (0.0, 0.5, 1.0)},
-    for_8_bits=tuple(
+    trials_for_8_bits=tuple(
         Setting("hivemind", period, rate, overlap=overlap)
         for period, rate in ((4, 1.0), (40, 0.7), (60, 0.7))
         for overlap in (0.5, 1.0)

@@ -1,9 +1,9 @@
 """Tunes each library, and trains its best settings and relaxc's specs on the test task."""
 
-from benchmarks.end_to_end.baselines.settings import LIBRARIES, NETWORKS, OF_LIBRARIES, ONE_HOST
+from benchmarks.end_to_end.baselines.settings import LIBRARIES, LIBRARY_RESULTS, NETWORKS, ONE_HOST
 from benchmarks.end_to_end.baselines.study import Study
 
-RESULTS = OF_LIBRARIES
+RESULTS = LIBRARY_RESULTS
 
 
 def measure() -> None:

@@ -20,13 +20,13 @@ from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.end_to_end.baselines import replicas
 from benchmarks.end_to_end.baselines.settings import (
+    LIBRARY_RESULTS,
     LOW_RANK_SPEC,
     NETWORKS,
-    OF_LIBRARIES,
-    OF_POWERSGD,
-    OF_RELAXC,
+    POWERSGD_RESULTS,
     QUANTIZED_FRACTION,
     RANKS,
+    RELAXC_RESULTS,
     SEEDS,
     STEPS,
     TEST_TASK,
@@ -88,8 +88,8 @@ def step_time(network: Network, setting: Setting) -> float:
     return computing + max(0.0, exchange - setting.fragments * setting.delay * computing) / setting.period
 
 
-def count_for(loss: float, task: Task, seed: int, saved: SavedRuns) -> float:
-    """Return the steps that a method needs where DDP needs STEPS, if the method ends the task with this loss."""
+def normalized_count(loss: float, task: Task, seed: int, saved: SavedRuns) -> float:
+    """Convert a method's final loss into a step count, normalized so that DDP needs STEPS steps."""
     scale = [(run.task.steps, saved.loss(run)) for run in ddp_runs(task, seed)]
     efficiency = steps_for(loss, scale) / task.steps
     return STEPS / efficiency if efficiency else math.inf
@@ -99,33 +99,33 @@ class Study:
     """The trainings of the study. With `trains=False`, a missing run is an error."""
 
     def __init__(self, trains: bool) -> None:
-        self._trains, self._of_relaxc = trains, SavedRuns(OF_RELAXC.path, math.inf if trains else 0)
+        self._trains, self._relaxc_runs = trains, SavedRuns(RELAXC_RESULTS.path, math.inf if trains else 0)
         self._counts: dict[tuple[Task, Setting | str, int], float] = {}
         self._trials: dict[Library, list[Setting]] = {}
-        self._of_convergence = SavedRuns(minutes=0)
+        self._convergence_runs = SavedRuns(minutes=0)
 
     @cached_property
     def tuning_task(self) -> Task:
-        return with_best_rate(self._of_relaxc, replace(TASKS[TUNING_TASK], steps=STEPS))
+        return with_best_rate(self._relaxc_runs, replace(TASKS[TUNING_TASK], steps=STEPS))
 
     @cached_property
     def test_task(self) -> Task:
-        return with_best_rate(self._of_relaxc, replace(TASKS[TEST_TASK], steps=STEPS))
+        return with_best_rate(self._relaxc_runs, replace(TASKS[TEST_TASK], steps=STEPS))
 
     def loss(self, task: Task, setting: Setting | str, seed: int) -> float:
         """Return the held-out loss of a setting or a spec, which is infinite if the training diverged."""
         if isinstance(setting, str):
-            return self._of_relaxc.loss(Run(task, setting, seed))
+            return self._relaxc_runs.loss(Run(task, setting, seed))
         key = {"task": task.name, "steps": task.steps, "rate": task.rate, "setting": setting.changes(), "seed": seed}
         if self._trains:
-            OF_LIBRARIES.measure(lambda: {"loss": replicas.train(Run(task, seed=seed), setting)}, **key)
-        return OF_LIBRARIES.one(**key)["loss"] or math.inf
+            LIBRARY_RESULTS.measure(lambda: {"loss": replicas.train(Run(task, seed=seed), setting)}, **key)
+        return LIBRARY_RESULTS.one(**key)["loss"] or math.inf
 
     def count(self, task: Task, setting: Setting | str, seed: int = SEEDS[0]) -> float:
         """Return the batches that each worker needs for DDP's last loss with the same seed."""
         key = task, setting, seed
         if key not in self._counts:
-            self._counts[key] = count_for(self.loss(*key), task, seed, self._of_relaxc)
+            self._counts[key] = normalized_count(self.loss(*key), task, seed, self._relaxc_runs)
         return self._counts[key]
 
     def trials(self, library: Library) -> list[Setting]:
@@ -136,9 +136,11 @@ class Study:
         search.
         """
         if library not in self._trials:
-            self._trials[library] = list(dict.fromkeys([*library.first, *library.for_8_bits, *_saved_trials(library)]))
+            self._trials[library] = list(
+                dict.fromkeys([*library.first, *library.trials_for_8_bits, *_saved_trials(library)])
+            )
         tried = self._trials[library]
-        while len(tried) < library.trials + len(library.for_8_bits):
+        while len(tried) < library.trials + len(library.trials_for_8_bits):
             network = NETWORKS[len(tried) % len(NETWORKS)]
             untried = (
                 [each for each in library.neighbours(best) if each not in tried]
@@ -167,25 +169,25 @@ class Study:
     def of_powersgd(self, network: Network) -> Result:
         """Return the result of PowerSGD with the rank that is fastest on this network."""
         settings = (Setting("powersgd", rank=rank) for rank in RANKS)
-        results = (Result(each, (self.wide_count(each),), step_time(network, each)) for each in settings)
+        results = (Result(each, (self.wide_model_count(each),), step_time(network, each)) for each in settings)
         return min(results, key=lambda result: result.seconds)
 
     def of_low_rank(self, network: Network) -> Result:
-        return Result(LOW_RANK_SPEC, (self.wide_count(LOW_RANK_SPEC),), timed_step(network, LOW_RANK_SPEC))
+        return Result(LOW_RANK_SPEC, (self.wide_model_count(LOW_RANK_SPEC),), timed_step(network, LOW_RANK_SPEC))
 
-    def wide_count(self, setting: Setting | str) -> float:
+    def wide_model_count(self, setting: Setting | str) -> float:
         """Return the step count of PowerSGD or of a spec, from its saved run of WIDE_TASK."""
         task = TASKS[WIDE_TASK]
         if isinstance(setting, str):
-            loss = self._of_convergence.loss(Run(task, setting))
+            loss = self._convergence_runs.loss(Run(task, setting))
         else:
-            loss = OF_POWERSGD.one(task=task.name, rank=setting.rank)["loss"]
-        return count_for(loss, task, SEEDS[0], self._of_convergence)
+            loss = POWERSGD_RESULTS.one(task=task.name, rank=setting.rank)["loss"]
+        return normalized_count(loss, task, SEEDS[0], self._convergence_runs)
 
     def _counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
         return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)
 
 
 def _saved_trials(library: Library) -> list[Setting]:
-    settings = (Setting(**row["setting"]) for row in OF_LIBRARIES.rows(task=TUNING_TASK))
+    settings = (Setting(**row["setting"]) for row in LIBRARY_RESULTS.rows(task=TUNING_TASK))
     return [setting for setting in settings if setting.library == library.first[0].library]

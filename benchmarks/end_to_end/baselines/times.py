@@ -87,8 +87,9 @@ class EmulatedLoop:
 
     def _accumulate(self) -> None:
         """Compute all micro-batches but the last one, without an exchange."""
+        # Without new buffers, autograd would accumulate into the layers' constant gradients.
         for parameter in self.parameters:
-            parameter.grad = torch.zeros_like(parameter)  # or autograd would change the layers' fixed gradients
+            parameter.grad = torch.zeros_like(parameter)
         with self.module.no_sync():
             for _ in range(self.micro_batches - 1):
                 self.module(torch.zeros(())).backward()
