@@ -22,14 +22,14 @@ from benchmarks.papers.swarm_sgd.study import (
     SEARCHES,
     SECONDS,
     SNAPSHOT_SECONDS,
+    STRAGGLER_ALGORITHMS,
     STRAGGLERS,
     TARGET,
-    WITH_STRAGGLERS,
     WORKERS,
     Run,
     on_graph,
+    straggler_runs,
     time_to_target,
-    with_stragglers,
 )
 from benchmarks.support.plots import BASELINE, COLOURS, OTHER
 from benchmarks.support.results import Row
@@ -70,25 +70,25 @@ def alone() -> str:
 
 
 def median_seconds(algorithm: str, kind: str) -> float:
-    return median(map(seconds, with_stragglers(algorithm, kind)))
+    return median(map(seconds, straggler_runs(algorithm, kind)))
 
 
 def stragglers() -> str:
     def cell(name: str, kind: str) -> str:
-        times = [seconds(run) for run in with_stragglers(name, kind)]
+        times = [seconds(run) for run in straggler_runs(name, kind)]
         return f"{median(times):.0f} s ({min(times):.0f} to {max(times):.0f})"
 
-    rows = ([case.label, *(cell(name, kind) for name in WITH_STRAGGLERS)] for kind, case in STRAGGLERS.items())
-    return table([f"{GRAPH_WORKERS} workers", *map(_name, WITH_STRAGGLERS)], rows)
+    rows = ([case.label, *(cell(name, kind) for name in STRAGGLER_ALGORITHMS)] for kind, case in STRAGGLERS.items())
+    return table([f"{GRAPH_WORKERS} workers", *map(_name, STRAGGLER_ALGORITHMS)], rows)
 
 
 def one_straggler() -> str:
     """Return the sentence with which the guides describe the gain from asynchronous training."""
-    swarm, local, ddp = (median_seconds(name, "persistent") for name in WITH_STRAGGLERS)
+    swarm, local, ddp = (median_seconds(name, "persistent") for name in STRAGGLER_ALGORITHMS)
     return (
-        f"If one of {GRAPH_WORKERS} workers is {STRAGGLERS['persistent'].slowdown} times as slow, `swarm` reaches a "
-        f"loss after {swarm:.0f} s, `local_sgd` after {local:.0f} s, and DDP after {ddp:.0f} s. Without the straggler, "
-        f"DDP takes {median_seconds(DDP, 'none'):.0f} s."
+        f"If one of {GRAPH_WORKERS} workers is {STRAGGLERS['persistent'].slowdown} times as slow, `swarm` reaches the "
+        f"target loss after {swarm:.0f} s, `local_sgd` after {local:.0f} s, and DDP after {ddp:.0f} s. Without the "
+        f"straggler, DDP takes {median_seconds(DDP, 'none'):.0f} s."
     )
 
 
@@ -208,7 +208,8 @@ TEXTS = {
         for text in (alone, stragglers, one_straggler, graphs, steps, own_losses, rates, doubled_rates, load)
     },
 }
-SOURCES = dict.fromkeys(("iid", "non_iid", "stragglers", "graphs", "steps", "own_losses"), (RESULTS,)) | {
-    "rates": [SEARCHES]
+SOURCES = {
+    **{name: [RESULTS] for name in ("iid", "non_iid", "stragglers", "one_straggler", "graphs", "steps", "own_losses")},
+    "rates": [SEARCHES],
 }
 PLOTS = {"swarm-seconds": plot_seconds, "swarm-curves": plot_algorithms, "swarm-graphs": plot_graphs}

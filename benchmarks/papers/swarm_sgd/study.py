@@ -49,11 +49,11 @@ STRAGGLERS = {
     "persistent": Stragglers("one worker is 4 times as slow", workers=1, slowdown=4),
     "transient": Stragglers("1 step in 20 is 10 times as slow", workers=GRAPH_WORKERS, slowdown=10, probability=0.05),
 }
-WITH_STRAGGLERS = ("swarm", "local_sgd", DDP)
+STRAGGLER_ALGORITHMS = ("swarm", "local_sgd", DDP)
 STRAGGLER_NETWORK, STRAGGLER_SECONDS = "100Mbps, 1ms", 60.0
 """The link is fast, so that DDP is about as fast as the other algorithms if there is no straggler."""
 STRAGGLER_SEEDS = (0, 2, 3)
-"""The search of the learning rates has the seed 1."""
+"""Seed 1 is left out, because the learning rate search uses it."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ def on_graph(algorithm: str, data: str, graph: str) -> Run:
     return Run(algorithm, GRAPH_WORKERS, data, "" if graph == OWN_GRAPH[algorithm] else graph)
 
 
-def with_stragglers(algorithm: str, stragglers: str) -> list[Run]:
+def straggler_runs(algorithm: str, stragglers: str) -> list[Run]:
     """Return the run of each seed."""
     return [Run(algorithm, GRAPH_WORKERS, "equal", stragglers=stragglers, seed=seed) for seed in STRAGGLER_SEEDS]
 
@@ -106,7 +106,7 @@ def runs() -> list[Run]:
     """Return all runs of the study."""
     by_workers = [Run(name, workers, data) for workers in WORKERS for data in DATA for name in ALGORITHMS]
     by_graph = [on_graph(name, data, graph) for data in DATA for name in GRAPHS for graph in GRAPHS[name]]
-    by_stragglers = [run for kind in STRAGGLERS for name in WITH_STRAGGLERS for run in with_stragglers(name, kind)]
+    by_stragglers = [run for kind in STRAGGLERS for name in STRAGGLER_ALGORITHMS for run in straggler_runs(name, kind)]
     return list(dict.fromkeys([*by_stragglers, ALONE, *by_workers, *by_graph, *DOUBLED_RATES]))
 
 
