@@ -1,6 +1,6 @@
 """Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores.
 
-Horovod's environment also imports this module. It has Python 3.9, torch 2.1 and no relaxc.
+Horovod's environment also imports this module, so it must work with Python 3.9 and torch 2.1, and without relaxc.
 """
 
 import time

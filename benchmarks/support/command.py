@@ -29,7 +29,13 @@ def main(folder: str, *scripts: str) -> None:
             module.measure()
     except Unavailable as error:
         sys.exit(f"this machine can't create emulated hosts: {error}")
-    publish(folder, "support")
+    publish_and_check(folder)
+
+
+def publish_and_check(folder: str) -> None:
+    """Publish the results of a folder, and exit with the status 1 if they miss a target."""
+    publish(folder)
+    publish("support")  # This table needs the results of all folders, so it comes last.
     exit_if_missed(targets_of(folder))
 
 

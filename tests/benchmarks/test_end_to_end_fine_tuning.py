@@ -101,12 +101,13 @@ def test_one_host_alone_has_the_global_batch_and_the_hook_halves_the_bytes(tmp_p
 
 def test_the_limits_of_one_host_alone_follow_from_the_times(monkeypatch: pytest.MonkeyPatch) -> None:
     # The default computes for 100 s, and adds 50 s. At half of the rate, its bytes take another 50 s.
-    monkeypatch.setattr(report, "seconds", {ALONE: 200, DEFAULT: 150}.get)
+    monkeypatch.setattr(report, "times", {ALONE: [200], DEFAULT: [150]}.get)
     monkeypatch.setattr(report, "megabytes", {DEFAULT: 50 * SETTING.mbit / 8}.get)
-    assert (report.break_even_tokens(), report.break_even_mbit()) == (report.TOKENS / 2, SETTING.mbit / 2)
+    assert report.break_even_tokens() == pytest.approx(report.TOKENS / 2)
+    assert report.break_even_mbit() == pytest.approx(SETTING.mbit / 2)
 
 
-def test_the_time_to_the_target_lies_between_two_steps_and_a_run_that_misses_it_has_none() -> None:
+def test_at_target_interpolates_and_raises_if_the_target_is_missed() -> None:
     run = {"method": "DDP", "target": 3.5, "seconds": [0, 10, 20, 30], "losses": [[0, 5], [2, 4], [3, 2]]}
     assert report.at_target(run) == (2.25, 22.5)
     for losses in ([[0, 5], [2, 4], [3, 3.6]], [[0, 5], [3, 2]]):

@@ -54,7 +54,7 @@ def seconds(method: str) -> float:
 
 
 def megabytes(method: str) -> float:
-    """Return the traffic of one host until the target loss, as a part of the traffic of its whole run."""
+    """Return the megabytes that one host sends until the target loss, prorated by the number of steps."""
     return median(run["megabytes"] * at_target(run)[0] / run["losses"][-1][0] for run in runs_of(method))
 
 
@@ -77,8 +77,9 @@ def break_even_tokens() -> float:
     The time of one host alone is assumed to be proportional to the tokens. Under `relaxc run`, the hosts divide this
     time among them, and add a fixed time for their exchanges.
     """
-    shared = seconds(ALONE) / HOSTS
-    return TOKENS * (seconds(DEFAULT) - shared) / (seconds(ALONE) - shared)
+    alone = speed_up_over(ALONE)  # in units of the default's time
+    shared = alone / HOSTS
+    return TOKENS * (1 - shared) / (alone - shared)
 
 
 def break_even_mbit() -> float:
@@ -87,18 +88,31 @@ def break_even_mbit() -> float:
     This assumes that none of the additional time on a slower link overlaps with computing.
     """
     megabits = 8 * megabytes(DEFAULT)
-    return megabits / (megabits / SETTING.mbit + seconds(ALONE) - seconds(DEFAULT))
+    return megabits / (megabits / SETTING.mbit + (speed_up_over(ALONE) - 1) * seconds(DEFAULT))
 
 
 def headline() -> str:
+    """Return the README's result. A ratio from a single round has only one digit."""
     return (
         f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} to the same loss "
-        f"**{speed_up_over(DDP):.1f} times as fast as with DDP**, on two emulated CPU hosts at {SETTING.mbit} Mbit/s. "
-        f"That is {speed_up_over(POWERSGD):.1f} times as fast as with torch's PowerSGD hook, "
-        f"{speed_up_over(FP16_HOOK):.1f} times as fast as with its fp16 hook, and {speed_up_over(ALONE):.1f} times as "
-        f"fast as on one host alone. With `--spec low_rank`, it is {speed_up_over(DDP) / speed_up_over(LOW_RANK):.1f} "
-        "times as fast as with DDP."
+        f"**about {speed_up_over(DDP):.0f} times as fast as with DDP**, on two emulated CPU hosts at "
+        f"{SETTING.mbit} Mbit/s. The speed-up is "
+        f"{speed_up_over(POWERSGD):.1f} over torch's PowerSGD hook, {speed_up_over(FP16_HOOK):.1f} over its fp16 hook, "
+        f"and {speed_up_over(ALONE):.1f} over one host alone. In a single run, `--spec low_rank` took "
+        f"{speed_up_over(LOW_RANK):.1f} times as long as the default."
     )
+
+
+def without_startup() -> str:
+    def training_seconds(method: str) -> list[float]:
+        return [at_target(run)[1] - run["seconds"][0] for run in runs_of(method)]
+
+    def speed_ups(method: str) -> str:
+        pairs = zip(training_seconds(method), training_seconds(DEFAULT), strict=False)
+        return ", ".join(f"{theirs / ours:.1f}" for theirs, ours in pairs)
+
+    rows = ([method, speed_ups(method)] for method in (*RIVALS, DDP))
+    return tables.table(["method", "time without the startup, relative to `relaxc run`"], rows)
 
 
 def details() -> str:
@@ -115,8 +129,8 @@ def details() -> str:
             f"{median(run['peak_gigabytes'] for run in runs):.1f} GB",
         ]
 
-    header = ["method", "seconds in each round", "relative to `relaxc run`"]
-    header += ["steps", "before step 1", "a step", "sent", "peak memory"]
+    header = ["method", "seconds in each round", "time relative to `relaxc run`"]
+    header += ["steps", "startup time", "step time", "sent", "peak memory"]
     first = runs_of(DEFAULT)[0]
     plans = ", then ".join(f"{steps} steps with {plan}" for plan, steps in first["plans"])
     return (
@@ -141,6 +155,6 @@ def targets() -> Iterator[Target]:
         yield Target(name, 1, 1 / speed_up_over(rival), at_most=True)
 
 
-TEXTS = {text.__name__: text for text in (headline, details, break_even)}
-SOURCES = {"details": [RESULTS]}
+TEXTS = {text.__name__: text for text in (headline, details, without_startup, break_even)}
+SOURCES = {"details": [RESULTS], "without_startup": [RESULTS]}
 PLOTS = {}
