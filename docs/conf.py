@@ -30,6 +30,7 @@ html_theme_options = {
 
 myst_enable_extensions = ["alert"]  # GitHub's notes and warnings
 myst_heading_anchors = 3
+smartquotes_action = "qe"  # no dashes, which would change an option such as --spec
 default_role = "code"  # docstrings write `names` in single backticks
 autodoc_member_order = "bysource"
 autodoc_typehints_format = "short"
