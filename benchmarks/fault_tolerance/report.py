@@ -9,8 +9,8 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
 KILLS, MEMBER_CHANGES, CHAOS = Results.of_scripts(__file__, "kills", "member_changes", "chaos/cases")
-ALLOWED_GROWTH = {"threads": 2, "files": 4, "megabytes": 10}
-"""The resources of a worker, and by how much each may grow in a run. A leak at each of its faults would add more."""
+ALLOWED_GROWTH = {"threads": 2, "files": 2, "megabytes": 10}
+"""The allowed growth of a worker's resources in a run. A leak at every fault would exceed these limits."""
 FAULTS = {"kill": "a kill", "stop": "a stopped process", "broken_link": "a broken link", "hang": "a hang"}
 DETECTION_SECONDS = {"kill": 0, "stop": SILENT, "broken_link": SILENT, "hang": TIMEOUT}
 """The time limit of the benchmark's membership that detects each fault. A kill closes the connections at once."""
@@ -73,5 +73,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {"kills": kills, "member_changes": member_changes, "chaos": chaos}
-SOURCES = {"kills": [KILLS], "chaos": [CHAOS]}
+SOURCES = {"kills": [KILLS], "member_changes": [MEMBER_CHANGES], "chaos": [CHAOS]}
 PLOTS = {}

@@ -71,5 +71,5 @@ def sharded_targets() -> Iterator[Target]:
 
 
 TEXTS = {"long_links": long_links, "sharded": sharded, "sharded_memory": sharded_memory}
-SOURCES = {"long_links": [LONG_LINKS], "sharded": [SHARDED]}
+SOURCES = {"long_links": [LONG_LINKS], "sharded": [SHARDED], "sharded_memory": [SHARDED_MEMORY]}
 PLOTS = {}

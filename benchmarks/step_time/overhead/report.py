@@ -14,9 +14,10 @@ Usability Engineering, 1993). A user notices the whole time of a command, and no
 def start() -> str:
     equal, different = (STARTS.one(weights=weights) for weights in ("equal", "different"))
     return (
-        f"On a link of 200 Mbit/s with 20 ms, wrapping a model of 16.8 MB and its first step with `four_bits` take "
-        f"{equal['relaxc']:.1f} s if all workers have the same weights, and {different['relaxc']:.1f} s if they "
-        f"don't. With DDP they take {equal['DDP']:.1f} s and {different['DDP']:.1f} s."
+        "On a link of 200 Mbit/s with a latency of 20 ms, wrapping a 16.8 MB model and running its first step with "
+        f"`four_bits` take {equal['relaxc']:.1f} s if all workers have the same weights, and "
+        f"{different['relaxc']:.1f} s if they don't. "
+        f"With DDP they take {equal['DDP']:.1f} s and {different['DDP']:.1f} s."
     )
 
 
@@ -44,5 +45,5 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {"start": start, "commands": commands}
-SOURCES = {}
+SOURCES = {"start": [STARTS], "commands": [COMMANDS]}
 PLOTS = {}
