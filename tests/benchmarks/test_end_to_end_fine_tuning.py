@@ -117,5 +117,5 @@ def test_at_target_interpolates_and_raises_if_the_target_is_missed() -> None:
 
 def test_the_saved_runs_follow_the_order_of_the_study_and_start_with_the_same_model() -> None:
     saved = RESULTS.rows()
-    assert [(run["method"], run["round"]) for run in saved] == runs()[: len(saved)]
+    assert [(run["method"], run["round"]) for run in saved] == runs()
     assert all(run["losses"][0] == pytest.approx(saved[0]["losses"][0], abs=1e-3) for run in saved)
