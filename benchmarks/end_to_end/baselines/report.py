@@ -204,10 +204,10 @@ TEXTS = {
     "agreement": agreement,
     "whole_run": whole_run,
 }
-_OF_WIDE_MODEL = (POWERSGD_RESULTS, Results(CONVERGENCE / "results.jsonl"))
+_WIDE_RESULTS = (POWERSGD_RESULTS, Results(CONVERGENCE / "results.jsonl"))
 SOURCES = {
-    **dict.fromkeys(("speed_ups", "details"), (TIMES, RELAXC_RESULTS, LIBRARY_RESULTS, *_OF_WIDE_MODEL)),
-    "wide_counts": _OF_WIDE_MODEL,
+    **dict.fromkeys(("speed_ups", "details"), (TIMES, RELAXC_RESULTS, LIBRARY_RESULTS, *_WIDE_RESULTS)),
+    "wide_counts": _WIDE_RESULTS,
     "whole_run": [WHOLE_RUN],
     "trials": [LIBRARY_RESULTS],
     "agreement": [AGREEMENT],

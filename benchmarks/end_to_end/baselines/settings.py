@@ -185,10 +185,10 @@ POST_LOCAL = Library(
     tuple(Setting("post_local_sgd", period, 1.4) for period in (8, 40, 240)),
     {"period": (2, 4, 8, 12, 16, 24, 40, 60, 120, 240, 480), "rate": RATES},
 )
-ACCUMULATION = Library(
+LARGER_BATCHES = Library(
     "DDP with larger batches",
     tuple(Setting("fp16_hook", period, 1.4) for period in (2, 6, 16)),
     {"period": BATCHES, "rate": RATES},
 )
-LIBRARIES = (TORCHFT, HIVEMIND, POST_LOCAL, ACCUMULATION)
+LIBRARIES = (TORCHFT, HIVEMIND, POST_LOCAL, LARGER_BATCHES)
 ONE_HOST = Library("one host alone", (Setting("alone"),), {"rate": RATES}, trials=4)
