@@ -142,6 +142,22 @@ def test_each_saved_run_names_its_version_and_its_commit() -> None:
         assert all(row["version"] and (row.get("commit") or row["added_in"]) for row in Results(path).rows()), path
 
 
+def test_no_published_time_is_older_than_version_0_5() -> None:
+    only_losses_or_bytes_are_published = {
+        "convergence/results.jsonl",
+        "convergence/library/results.jsonl",
+        "end_to_end/baselines/relaxc.jsonl",
+        "gpu/memory.jsonl",
+        "papers/swarm_sgd/rates.jsonl",
+    }
+    with_older_runs = {
+        str(path.relative_to(BENCHMARKS))
+        for path in BENCHMARKS.rglob("*.jsonl")
+        if any(tuple(map(int, row["version"].split("."))) < (0, 5) for row in Results(path).rows())
+    }
+    assert with_older_runs <= only_losses_or_bytes_are_published
+
+
 def test_each_table_of_results_has_rows_and_names_its_version() -> None:
     without_own_runs = {"convergence.tasks", "support.missed_targets"}
     for path in publish.documents():
