@@ -41,9 +41,9 @@ def documents() -> list[Path]:
     return sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 
 
-def versions_of(results: Results) -> str:
-    """Return the version of a file's runs, or a range such as "0.5.0 to 0.6.0"."""
-    versions = {row["version"] for row in results.rows()}
+def versions_of(*files: Results) -> str:
+    """Return the version of the files' runs, or a range such as "0.5.0 to 0.6.0"."""
+    versions = {row["version"] for results in files for row in results.rows()}
     oldest, *newer = sorted(versions, key=lambda version: tuple(map(int, version.split("."))))
     return " to ".join([oldest, *newer[-1:]])
 

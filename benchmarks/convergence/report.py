@@ -128,7 +128,7 @@ TEXTS = {
     **library.TEXTS,
 }
 SOURCES = {
-    **{name: [RESULTS] for name in TEXTS.keys() - {"tasks", "muon"}},
+    **{name: [RESULTS] for name in TEXTS.keys() - {"tasks"}},
     **{name: [LIBRARY_RESULTS] for name in library.TEXTS},
     **{name: [RESULTS, LIBRARY_RESULTS] for name in ("fewer_bits", "fewer_rounds")},
 }

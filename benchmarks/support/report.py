@@ -1,6 +1,6 @@
 """The table of the missed targets of all folders."""
 
-from benchmarks.publish import folders, report
+from benchmarks.publish import folders, report, versions_of
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
@@ -9,10 +9,21 @@ def targets_of(folder: str) -> list[Target]:
     return list(getattr(report(folder), "targets", list)())
 
 
+def provenance_of(folder: str) -> str:
+    """Return the versions of a folder's results, as a link to the folder from benchmarks/README.md."""
+    files = {results for sources in report(folder).SOURCES.values() for results in sources}
+    path = folder.replace(".", "/")
+    return f"[{versions_of(*files)}]({path})"
+
+
 def missed_targets() -> str:
-    targets = [target for folder in folders() for target in targets_of(folder)]
-    rows = [(target.name, target.goal, f"{target.measured:.4g}") for target in targets if not target.reached]
-    return table(["figure", "target", "measured"], rows) if rows else "No target is missed."
+    rows = [
+        (target.name, target.goal, f"{target.measured:.4g}", provenance_of(folder))
+        for folder in folders()
+        for target in targets_of(folder)
+        if not target.reached
+    ]
+    return table(["figure", "target", "measured", "version"], rows) if rows else "No target is missed."
 
 
 TEXTS = {"missed_targets": missed_targets}

@@ -167,6 +167,12 @@ def test_each_table_of_results_has_rows_and_names_its_version() -> None:
                 assert "--- |\n| " in block[0] and "*Measured with relaxc " in block[0], f"{name} in {path}"
 
 
+def test_each_missed_target_names_its_version_and_links_to_its_results() -> None:
+    for row in publish.report("support").missed_targets().splitlines()[2:]:
+        link = re.search(r"\[\d[\d. to]+\]\((.+)\) \|$", row)
+        assert link and any((BENCHMARKS / link[1]).rglob("*.jsonl")), row
+
+
 def test_a_table_names_the_oldest_and_the_newest_version_of_its_runs(tmp_path: Path) -> None:
     results = Results(tmp_path / "runs.jsonl")
     results.path.write_text("".join(f'{{"version": "0.{minor}.0"}}\n' for minor in (10, 8, 9)))
