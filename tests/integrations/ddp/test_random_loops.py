@@ -313,25 +313,24 @@ def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.cat([tensor.flatten() for tensor in tensors])
 
 
-def same_bits(rank: int, _workers: int, seeds: range) -> None:
-    for seed in seeds:
-        loop = draw_loop(seed, "allreduce")
-        wanted, found = Script(rank, loop, None, curved=True), Script(rank, loop, "allreduce", curved=True)
-        assert torch.equal(flat(found.seen), flat(wanted.seen)), (seed, loop)
-        found.detach()
+def same_bits(rank: int, _workers: int, seed: int) -> None:
+    loop = draw_loop(seed, "allreduce")
+    wanted, found = Script(rank, loop, None, curved=True), Script(rank, loop, "allreduce", curved=True)
+    assert torch.equal(flat(found.seen), flat(wanted.seen)), (seed, loop)
+    found.detach()
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    pool.run(same_bits, 2, range(short_or_full(4, 100)))
+    for seed in range(short_or_full(4, 100)):  # Each loop is a task, since the pool limits the time of a task.
+        pool.run(same_bits, 2, seed)
 
 
-def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
-    for seed in seeds:
-        try:
-            compare_updates(rank, workers, spec, draw_loop(seed, spec))
-        except Exception as error:
-            error.add_note(f"The seed is {seed}.")
-            raise
+def applied_once(rank: int, workers: int, spec: str, seed: int) -> None:
+    try:
+        compare_updates(rank, workers, spec, draw_loop(seed, spec))
+    except Exception as error:
+        error.add_note(f"The seed is {seed}.")
+        raise
 
 
 def compare_updates(rank: int, workers: int, spec: str, loop: Loop) -> None:
@@ -354,14 +353,16 @@ APPLIED_ONCE = ["four_bits", "compress=4bit,delay=1", *LOCAL]
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(APPLIED_ONCE)))
 def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
     count = short_or_full(2, 30)
-    pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
+    for seed in range(number * count, (number + 1) * count):
+        pool.run(applied_once, 2, spec, seed)
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """An overflow skips a second step with such a spec (language.md), so loops with an overflow are left out."""
     spec = loops.partly_late("heads.0.*")
-    seeds = [seed for seed in range(short_or_full(2, 30)) if not draw_loop(seed, spec).overflows]
-    pool.run(applied_once, 2, spec, seeds)
+    for seed in range(short_or_full(2, 30)):
+        if not draw_loop(seed, spec).overflows:
+            pool.run(applied_once, 2, spec, seed)
 
 
 # --- automatic mode
@@ -419,22 +420,21 @@ class WithSpare(nn.Module):
         return self.inner(x) + (0 if torch.distributed.get_rank() else self.of_rank_0)
 
 
-def across_switches(rank: int, workers: int, kind: str, seeds: range) -> None:
+def across_switches(rank: int, workers: int, kind: str, seed: int) -> None:
     """With an even seed, the plan fails its trial within the loop. Otherwise the link recovers after the loop."""
-    for seed in seeds:
-        loop = draw_loop(seed, "four_bits")
-        events = [("idle", seed % 4)]
-        for event in loop.events:
-            events += [event, ("uneven", 2)] if kind == "join" and event[0] == "evaluate_average" else [event]
-        loop = replace(loop, events=[*events, *[("uneven", 3)] * (kind == "join"), ("idle", IDLE_STEPS)])
-        with simulated_link("ab", SLOW_LINK, computing={} if seed % 2 else {"four_bits": 2 * SLOW_LINK}) as link:
-            wanted, found = AutotunedScript(rank, loop, kind, None), AutotunedScript(rank, loop, kind, link)
-            link.wait = FAST_LINK
-            found.idle(2 * IDLE_STEPS)
-        assert in_order(found.plans)[:3] == [TORCH, "four_bits", TORCH], (seed, link.lines)
-        assert not any("since" in line for line in link.lines), (seed, link.lines)
-        assert (found.weights() - wanted.weights()).abs().max() < 0.25, (seed, loop)
-        assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
+    loop = draw_loop(seed, "four_bits")
+    events = [("idle", seed % 4)]
+    for event in loop.events:
+        events += [event, ("uneven", 2)] if kind == "join" and event[0] == "evaluate_average" else [event]
+    loop = replace(loop, events=[*events, *[("uneven", 3)] * (kind == "join"), ("idle", IDLE_STEPS)])
+    with simulated_link("ab", SLOW_LINK, computing={} if seed % 2 else {"four_bits": 2 * SLOW_LINK}) as link:
+        wanted, found = AutotunedScript(rank, loop, kind, None), AutotunedScript(rank, loop, kind, link)
+        link.wait = FAST_LINK
+        found.idle(2 * IDLE_STEPS)
+    assert in_order(found.plans)[:3] == [TORCH, "four_bits", TORCH], (seed, link.lines)
+    assert not any("since" in line for line in link.lines), (seed, link.lines)
+    assert (found.weights() - wanted.weights()).abs().max() < 0.25, (seed, loop)
+    assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
 
 
 @pytest.mark.parametrize(("number", "kind"), list(enumerate(DDP_OPTIONS)))
@@ -442,4 +442,5 @@ def test_in_automatic_mode_each_gradient_is_applied_as_with_ddp_across_a_switch_
     pool: Pool, number: int, kind: str
 ) -> None:
     count = short_or_full(2, 10)
-    pool.run(across_switches, 2, kind, range(number * count, (number + 1) * count))
+    for seed in range(number * count, (number + 1) * count):
+        pool.run(across_switches, 2, kind, seed)
