@@ -95,11 +95,11 @@ def headline() -> str:
     """Return the README's result. A ratio from a single round has only one digit."""
     return (
         f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} to the same loss "
-        f"**about {speed_up_over(DDP):.0f} times as fast as with DDP**, on two emulated CPU hosts at "
-        f"{SETTING.mbit} Mbit/s. The speed-up is "
+        f"**about {speed_up_over(DDP):.0f} times as fast as with DDP** (one run of DDP), on two emulated CPU hosts "
+        f"at {SETTING.mbit} Mbit/s. The speed-up is "
         f"{speed_up_over(POWERSGD):.1f} over torch's PowerSGD hook, {speed_up_over(FP16_HOOK):.1f} over its fp16 hook, "
         f"and {speed_up_over(ALONE):.1f} over one host alone. In a single run, `--spec low_rank` took "
-        f"{speed_up_over(LOW_RANK):.1f} times as long as the default."
+        f"{round(seconds(LOW_RANK), -1):.0f} s, against the default's median of {round(seconds(DEFAULT), -1):.0f} s."
     )
 
 
