@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -179,10 +178,8 @@ def lone_consensus(rank: int, _workers: int) -> None:
     backward()
     scaler.step(optimizer)
     scaler.update()
-    if rank == 0:
-        threading.Timer(1, relaxed._worker.connection.groups.abort).start()  # in place of the timeout
     call = relaxed.consensus().__enter__ if rank == 0 else backward
-    assert "rank 0 called consensus()" in loops.refused("RX0603", call)
+    assert "rank 0 has called consensus()" in loops.refused("RX0603", call)
     relaxed._worker.connection.stop()
 
 
