@@ -400,6 +400,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     only_averages_gradients: bool = False
     weight_states: tuple[str, ...] = ()
     error_states: tuple[str, ...] = ()
+    statistics_states: tuple[str, ...] = ()
 
     @property
     def has_replicated_gradient(self) -> bool:

@@ -319,6 +319,7 @@ def dropped_rounds(rank: int, workers: int, spec: str) -> tuple[float, float]:
     "spec",
     [
         "relax with late_updates { compress = none, boost = 1 }",
+        "relax with late_vocabulary { compress = none, boost = 1, refresh = 2 }",
         *(f"relax updates {{ every = 2, delay = {delay}, rate = 1, momentum = 0 }}" for delay in one_in(2, [1, 3])),
     ],
 )

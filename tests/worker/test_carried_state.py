@@ -6,21 +6,23 @@ import pytest
 from loops import plan
 
 from relaxc.elastic.protocol import MemberProgress
-from relaxc.worker.state.taking import states_changed_at_start
+from relaxc.worker.state.taking import states_invalidated_by_drop
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("spec", "changes"),
+    ("spec", "expected"),
     [
         ("relax updates { every = 6, delay = 2 }", {"start"}),
         ("late_updates", set()),
+        ("late_signs", set()),
+        ("eager_diloco", {"anchor", "velocity"}),
         ("streaming_diloco", set()),
         ("relax weights { compress = 8bit, delay = 1 }", set()),
     ],
 )
-def test_states_that_change_when_an_exchange_starts(spec: str, changes: set[str]) -> None:
-    assert states_changed_at_start(plan(spec).manifest.bodies[0].program) == changes
+def test_states_that_a_dropped_exchange_invalidates(spec: str, expected: set[str]) -> None:
+    assert all(states_invalidated_by_drop(body) == expected for body in plan(spec).manifest.bodies)
 
 
 def test_a_result_that_only_an_excluded_worker_has_applied_does_not_count() -> None:

@@ -9,7 +9,7 @@ import torch
 
 from relaxc.model.parameters import flat_view
 from relaxc.plan.enums import OperationKind
-from relaxc.plan.manifest import Operand, ProgramPlan
+from relaxc.plan.manifest import BodyPlan, Operand
 from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.state.counters import running_counters, stopped_counters
@@ -80,8 +80,8 @@ def drop_rounds(state: State, scheduled: ScheduledPlan) -> State:
     """Return `state` without the exchanges in flight, and undo the start of their rounds.
 
     A local state that is initialized to the weights is reset to the anchor: the replicated state with the same initial
-    value. Any other state that the start has changed can't be restored, and sets `has_lost_a_round`. For example, in
-    `relax updates` with a delay:
+    value. If the drop invalidates any other state, the start can't be undone, and `has_lost_a_round` is set. For
+    example, in `relax updates` with a delay:
 
         Rank 0 has `anchor` 10, `start` 10 and `weight` 7. It sends `start - weight` = 3, and sets `start` to 7.
         Rank 1 leaves, so the round is dropped. Rank 0 resets `start` to 10.
@@ -92,7 +92,7 @@ def drop_rounds(state: State, scheduled: ScheduledPlan) -> State:
     has_lost_a_round = False
     queued = {Key(key).parameter for key in state.shared if QUEUE in key}
     for body in {id(body): body for name, body in scheduled.bodies_by_name.items() if name in queued}.values():
-        changed = set() if body.program is None else states_changed_at_start(body.program)
+        changed = states_invalidated_by_drop(body)
         anchors = [name for name in body.weight_states if name in body.replicated_states]
         if len(anchors) != 1 or not changed <= {*body.weight_states} - {*anchors}:
             has_lost_a_round |= bool(changed)
@@ -109,12 +109,14 @@ def _is_in_flight(key: Key) -> bool:
     return key.kind in IN_FLIGHT
 
 
-def states_changed_at_start(program: ProgramPlan) -> set[str]:
-    """Return the states that a program changes when it starts a mean or sum, before the mean or sum has arrived."""
-    if any(transfer.exchange.topology is not None for transfer in program.transfers):
+def states_invalidated_by_drop(body: BodyPlan) -> set[str]:
+    """Return the states that change at the start of a mean or sum, before its result arrives, except for statistics."""
+    program = body.program
+    if program is None or any(transfer.exchange.topology is not None for transfer in program.transfers):
         return set()
     starting = (path for path in program.paths if program.starts_exchange(path))
     operations = (operation for path in starting for stage in path.stages.values() for operation in stage)
     kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
     written = {operand for kernel in kernels if not kernel.delayed_operands for operand in kernel.writes}
-    return {state.name for state in program.states if Operand.state(state.name) in written}
+    changed = {state.name for state in program.states if Operand.state(state.name) in written}
+    return changed - {*body.statistics_states}

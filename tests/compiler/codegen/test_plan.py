@@ -39,6 +39,7 @@ class Known:
     only_averages_gradients: bool = False
     weight_states: tuple[str, ...] = ()
     error_states: tuple[str, ...] = ()
+    statistics_states: tuple[str, ...] = ()
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
@@ -80,6 +81,25 @@ def test_the_manifest_names_the_states_that_begin_as_the_weights():
     (plan,) = made.manifest.bodies
     assert plan.weight_states == ("start", "anchor")
     assert "anchor" in plan.replicated_states and "start" not in plan.replicated_states
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("optimizer.second_moment", ("last", "total")), ("optimizer.exp_avg", ()), ("grad", ()), ("weight", ())],
+)
+def test_the_manifest_names_the_statistics_states(value, expected):
+    text = f"""algorithm a() {{
+      state last = 0
+      state total = 0
+      total += last  # `last` is assigned below, so the analysis needs a second pass
+      last = {value}
+      step
+      weight = mean(weight + total)
+    }}
+    relax with a"""
+    typed = pipeline.to_checked(pipeline.to_spec(Source("spec", text), {}))
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, "spec", F32)
+    assert made.manifest.bodies[0].statistics_states == expected
 
 
 def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
