@@ -328,6 +328,12 @@ def test_a_dropped_round_is_sent_again_and_costs_no_state_transfer(pool: Pool, s
         assert result == -8 * 1.5 and sent < 2
 
 
+@pytest.mark.slow
+def test_dropped_gradients_leave_equal_replicas_and_cost_no_state_transfer(pool: Pool) -> None:
+    results, sent = zip(*pool.run(dropped_rounds, 2, "relax gradients { delay = 1 }"), strict=True)
+    assert results[0] == results[1] < 0 and max(sent) < 2, (results, sent)
+
+
 UPDATES = -1.5 * (1 + 1.0625 + 6 * 1.125)
 """The sum of the mean updates in `disturbed_step`. The boost rises during the first three steps."""
 

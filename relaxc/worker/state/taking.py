@@ -110,7 +110,7 @@ def _is_in_flight(key: Key) -> bool:
 
 
 def states_invalidated_by_drop(body: BodyPlan) -> set[str]:
-    """Return the states that change at the start of a mean or sum, before its result arrives, except for statistics."""
+    """Return the states that change at the start of a mean or sum, and that may differ if its result never arrives."""
     program = body.program
     if program is None or any(transfer.exchange.topology is not None for transfer in program.transfers):
         return set()
@@ -119,4 +119,6 @@ def states_invalidated_by_drop(body: BodyPlan) -> set[str]:
     kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
     written = {operand for kernel in kernels if not kernel.delayed_operands for operand in kernel.writes}
     changed = {state.name for state in program.states if Operand.state(state.name) in written}
+    if body.replication == "replicated":  # The weights and these states stay equal, so a transfer would change nothing.
+        changed -= {*body.replicated_states}
     return changed - {*body.statistics_states}
