@@ -101,10 +101,16 @@ def test_one_host_alone_has_the_global_batch_and_the_hook_halves_the_bytes(tmp_p
 
 def test_the_limits_of_one_host_alone_follow_from_the_times(monkeypatch: pytest.MonkeyPatch) -> None:
     # The default computes for 100 s, and adds 50 s. At half of the rate, its bytes take another 50 s.
-    monkeypatch.setattr(report, "times", {ALONE: [200], DEFAULT: [150]}.get)
+    monkeypatch.setattr(report, "times", lambda method, **_: {1: 200 if method == ALONE else 150})
     monkeypatch.setattr(report, "megabytes", {DEFAULT: 50 * SETTING.mbit / 8}.get)
     assert report.break_even_tokens() == pytest.approx(report.TOKENS / 2)
     assert report.break_even_mbit() == pytest.approx(SETTING.mbit / 2)
+
+
+def test_a_ratio_compares_two_runs_of_the_same_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    times = {DEFAULT: {1: 100, 2: 150, 3: 200}, ALONE: {1: 200, 3: 600}}
+    monkeypatch.setattr(report, "times", lambda method, **_: times[method])
+    assert report.ratios(ALONE) == [2, 3]
 
 
 def test_at_target_interpolates_and_raises_if_the_target_is_missed() -> None:

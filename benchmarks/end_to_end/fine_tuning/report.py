@@ -44,13 +44,13 @@ def at_target(run: Row) -> tuple[float, float]:
     return step + fraction, start + fraction * (end - start)
 
 
-def times(method: str) -> list[float]:
-    """Return the seconds to the target loss in each round."""
-    return [at_target(run)[1] for run in runs_of(method)]
+def times(method: str, *, include_startup: bool = True) -> dict[int, float]:
+    """Return a method's seconds to the target loss, by the number of the round."""
+    return {run["round"]: at_target(run)[1] - (0 if include_startup else run["seconds"][0]) for run in runs_of(method)}
 
 
 def seconds(method: str) -> float:
-    return median(times(method))
+    return median(times(method).values())
 
 
 def megabytes(method: str) -> float:
@@ -58,9 +58,10 @@ def megabytes(method: str) -> float:
     return median(run["megabytes"] * at_target(run)[0] / run["losses"][-1][0] for run in runs_of(method))
 
 
-def ratios(method: str) -> list[float]:
+def ratios(method: str, *, include_startup: bool = True) -> list[float]:
     """Return a method's time divided by the default's time in the same round, for each of the method's rounds."""
-    return [theirs / ours for theirs, ours in zip(times(method), times(DEFAULT), strict=False)]
+    default_seconds = times(DEFAULT, include_startup=include_startup)
+    return [time / default_seconds[number] for number, time in times(method, include_startup=include_startup).items()]
 
 
 def speed_up_over(method: str) -> float:
@@ -104,12 +105,8 @@ def headline() -> str:
 
 
 def without_startup() -> str:
-    def training_seconds(method: str) -> list[float]:
-        return [at_target(run)[1] - run["seconds"][0] for run in runs_of(method)]
-
     def speed_ups(method: str) -> str:
-        pairs = zip(training_seconds(method), training_seconds(DEFAULT), strict=False)
-        return ", ".join(f"{theirs / ours:.1f}" for theirs, ours in pairs)
+        return ", ".join(f"{ratio:.1f}" for ratio in ratios(method, include_startup=False))
 
     rows = ([method, speed_ups(method)] for method in (*RIVALS, DDP))
     return tables.table(["method", "time without the startup, relative to `relaxc run`"], rows)
@@ -120,7 +117,7 @@ def details() -> str:
         runs = runs_of(method)
         return [
             _name(method),
-            ", ".join(f"{round(time, -1):.0f}" for time in times(method)),
+            ", ".join(f"{round(time, -1):.0f}" for time in times(method).values()),
             ", ".join(f"{ratio:.1f}" for ratio in ratios(method)),
             f"{median(at_target(run)[0] for run in runs):.1f}",
             f"{median(run['seconds'][0] for run in runs):.0f} s",

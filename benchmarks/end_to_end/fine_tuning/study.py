@@ -15,8 +15,14 @@ POWERSGD, ALONE, FP16_HOOK = RIVALS = ("DDP with the PowerSGD hook", "one host a
 """The baselines that the default should beat."""
 DDP = "DDP"
 METHODS = (*WITH_RELAXC, *RIVALS, DDP)
-REPEATED, ROUNDS = (DEFAULT, *RIVALS), (1, 2, 3)
-"""The methods that decide whether the default wins run once in each round. The other methods run only in the first."""
+METHODS_BY_ROUND = (
+    (DEFAULT, *RIVALS, LOW_RANK, LATE_UPDATES, DDP),
+    (DEFAULT, *RIVALS),
+    (DEFAULT, *RIVALS),
+    (DEFAULT, DDP),
+    (DEFAULT, DDP),
+)
+"""DDP and each rival run three times. The default runs in all rounds, since each ratio is taken within a round."""
 (RESULTS,) = Results.of_scripts(__file__, "results")
 
 
@@ -44,6 +50,4 @@ SETTING = Setting(MODEL, 120, target=3.77, evaluate_from=22, most_steps=40, glob
 
 def runs() -> list[tuple[str, int]]:
     """Return the method and the round of each run. The methods take turns, since the machine's speed drifts."""
-    repeated = [(method, number) for number in ROUNDS for method in REPEATED]
-    once = [(method, ROUNDS[0]) for method in METHODS if method not in REPEATED]
-    return [*repeated[: len(REPEATED)], *once, *repeated[len(REPEATED) :]]
+    return [(method, number) for number, methods in enumerate(METHODS_BY_ROUND, 1) for method in methods]
