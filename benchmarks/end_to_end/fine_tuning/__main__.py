@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 in seven ways, one after the other, and writes the results into the documents.
 
-The study takes about two hours on a quiet machine with two cores. It needs root or user namespaces, the extra
+The study takes about three hours on a quiet machine with two cores. It needs root or user namespaces, the extra
 `transformers`, and Debian's package dict-gcide. It downloads the model.
 """
 

@@ -93,10 +93,10 @@ def break_even_mbit() -> float:
 
 
 def headline() -> str:
-    """Return the README's result. A ratio from a single round has only one digit."""
+    """Return the README's result."""
     return (
         f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} to the same loss "
-        f"**about {speed_up_over(DDP):.0f} times as fast as with DDP** (one run of DDP), on two emulated CPU hosts "
+        f"**{speed_up_over(DDP):.1f} times as fast as with DDP**, on two emulated CPU hosts "
         f"at {SETTING.mbit} Mbit/s. The speed-up is "
         f"{speed_up_over(POWERSGD):.1f} over torch's PowerSGD hook, {speed_up_over(FP16_HOOK):.1f} over its fp16 hook, "
         f"and {speed_up_over(ALONE):.1f} over one host alone. In a single run, `--spec low_rank` took "
