@@ -90,7 +90,7 @@ def train(steps: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--steps", type=int, default=320)
+    parser.add_argument("--steps", type=int, default=200)
     steps = parser.parse_args().steps
     dist.init_process_group("gloo")
     train(steps)  # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
