@@ -171,6 +171,26 @@ class NoAnswer(Enum):
     SILENT = "the process is stopped, or its network is down"
 
 
+class LastPause:
+    """Remembers the last interval of more than `min_seconds` in which this process neither trained nor waited."""
+
+    def __init__(self, min_seconds: float = inf) -> None:
+        self._min_seconds = min_seconds
+        self._active_at = time.monotonic()
+        self._interval = (0.0, 0.0)
+
+    def record_activity(self) -> None:
+        now = time.monotonic()
+        if now - self._active_at > self._min_seconds:
+            self._interval = (self._active_at, now)
+        self._active_at = now
+
+    def overlap(self, start: float, end: float) -> float:
+        """Return how many seconds of the pause lie between two times of the monotonic clock."""
+        paused_at, resumed_at = self._interval
+        return max(min(end, resumed_at) - max(start, paused_at), 0.0)
+
+
 class LivenessSocket:
     """A listening socket. Its address is known at once, but it answers only after `start`."""
 
@@ -180,6 +200,7 @@ class LivenessSocket:
         self._process = Process(secrets.token_hex(8), *listener.getsockname()[:2])
         self.descriptor = listener.detach()  # it stays open until the process ends
         self._server: native.LivenessServer | None = None
+        self.last_pause = LastPause()
 
     @property
     def process(self) -> Process:
@@ -192,10 +213,12 @@ class LivenessSocket:
     def record_event(self, iteration: int) -> None:
         if self._server is not None:
             self._server.record_event(iteration)
+            self.last_pause.record_activity()
 
     def record_wait(self) -> None:
         if self._server is not None:
             self._server.record_wait()
+            self.last_pause.record_activity()
 
 
 def host_id() -> str:

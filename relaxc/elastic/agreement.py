@@ -14,6 +14,7 @@ import msgspec
 from relaxc.base.log import logger
 from relaxc.comm.failure_detector import (
     ENDED,
+    Answer,
     FailureDetector,
     History,
     Lost,
@@ -22,6 +23,7 @@ from relaxc.comm.failure_detector import (
     Process,
     Tracker,
     WaitLog,
+    own_socket,
 )
 from relaxc.comm.network_interface import REACH_EACH_OTHER
 from relaxc.elastic.protocol import (
@@ -192,12 +194,20 @@ class Verdicts:
             is_awaited = has_reported and answer is not None
             seconds_waiting = self._timers.seconds(("waits", id), is_awaited and answer is not None and answer.waits)
             may_be_idle = id in tally.leaves and not has_reported  # it leaves, and nobody waits for it yet
-            if answer is not None and answer.stuck > timeout and not may_be_idle:
+            if answer is not None and _hang_seconds(answer, history.asked) > timeout and not may_be_idle:
                 yield id, f"it hangs, without a forward pass or a step for {timeout:g} s"
             elif seconds_waiting > max(silent, LINK_REPORT_TIME):
                 yield id, f"it waits for the others, but has not written to the store for {silent:g} s"
             elif self._timers.seconds(("awaited", id), is_awaited) > timeout:
                 yield id, f"it was not ready for the next view within {timeout:g} s"
+
+
+def _hang_seconds(answer: Answer, answered_at: float) -> float:
+    """Return for how long a member has been inactive, not counting this process's own last long pause.
+
+    All members may pause together, for example to save a checkpoint. The first to resume must not exclude the others.
+    """
+    return answer.stuck - own_socket().last_pause.overlap(answered_at - answer.stuck, answered_at)
 
 
 def _answers(history: History) -> bool:

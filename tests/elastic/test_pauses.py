@@ -1,0 +1,132 @@
+"""A pause of all workers is not a hang, even if it is longer than the timeout."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch.distributed as dist
+from families import FAMILIES
+from pool import Pool
+from same_members import same_members
+from waiting import HANG, until
+
+from relaxc.comm import failure_detector
+from relaxc.comm.failure_detector import Answer, History, LastPause, Process, Tracker, ask, own_socket
+from relaxc.elastic import agreement
+from relaxc.elastic.agreement import Limits, Verdicts
+from relaxc.elastic.protocol import Member, Tally, View
+
+TIMEOUT = 300
+DAY = 86_400.0
+OWN, PEER = (Member(name, Process(name, "host", 1)) for name in ("own", "peer"))
+
+
+class SimulatedWorker:
+    """A member with a simulated clock. Its peer responds to liveness probes, but has been idle since time 0."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self._tracker = Tracker()
+        self._verdicts = Verdicts(OWN, self._tracker, Limits(silent=10, timeout=TIMEOUT))
+
+    def evicts_peer_within(self, seconds: int, activity: str) -> bool:
+        """Advance the clock while this member "trains", "waits" or "pauses", and check the peer once a second."""
+        for _ in range(seconds):
+            self.now += 1
+            if activity == "trains":
+                own_socket().record_event(0)
+            elif activity == "waits":
+                own_socket().record_wait()
+            answer = Answer(iteration=0, idle=self.now, waits=False, stuck=self.now)
+            self._tracker[PEER.process] = History(answer, asked=self.now)
+            if self._verdicts.of_present_process(Tally(View(1, (OWN, PEER))), is_active=activity != "pauses"):
+                return True
+        return False
+
+
+@pytest.fixture
+def worker() -> Iterator[SimulatedWorker]:
+    worker = SimulatedWorker()
+    clock = SimpleNamespace(monotonic=lambda: worker.now)
+    own_socket().start()
+    with patch.object(agreement, "time", clock), patch.object(failure_detector, "time", clock):
+        own_socket().last_pause = LastPause(min_seconds=TIMEOUT)
+        yield worker
+    own_socket().last_pause = LastPause()
+
+
+@pytest.mark.parametrize("activity", ["trains", "waits"])
+@pytest.mark.parametrize("pause", [0, 2 * TIMEOUT])
+def test_the_timeout_restarts_after_all_workers_pause(worker: SimulatedWorker, pause: int, activity: str) -> None:
+    worker.now += pause  # No thread runs meanwhile, as in a suspended process.
+    assert not worker.evicts_peer_within(TIMEOUT, activity)
+    assert worker.evicts_peer_within(2, activity)
+
+
+def test_short_pauses_do_not_hide_a_hang(worker: SimulatedWorker) -> None:
+    assert not worker.evicts_peer_within(TIMEOUT - 1, "pauses")
+    assert worker.evicts_peer_within(3, "trains")
+
+
+def test_repeated_long_pauses_do_not_hide_a_hang(worker: SimulatedWorker) -> None:
+    assert not worker.evicts_peer_within(TIMEOUT + 10, "pauses")
+    assert not worker.evicts_peer_within(10, "trains")
+    assert not worker.evicts_peer_within(TIMEOUT + 10, "pauses")
+    assert worker.evicts_peer_within(10, "trains")
+
+
+def resume_after_a_day(rank: int, workers: int, spec: str) -> None:
+    """Make a step after a simulated pause of a day, while the peer's answers still report that pause."""
+    read_answer = failure_detector._read_answer
+
+    def read_stale_answer(*arguments):
+        answer = read_answer(*arguments)
+        return answer._replace(stuck=DAY) if isinstance(answer, Answer) else answer
+
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    with same_members(workers) as membership:
+        relaxed = loops.plan(spec).attach(model, optimizer, membership=membership)
+        own_socket().last_pause._active_at -= DAY
+        model(loops.batch(rank, 0)[0]).square().mean().backward()
+        optimizer.step()
+        peer = membership.view.members[1 - membership.rank].process
+        with patch.object(failure_detector, "_read_answer", read_stale_answer):
+            until(lambda: (answer := membership.tracker[peer].answer) and answer.stuck == DAY)
+            checks = membership.watcher._checks
+            until(lambda: membership.watcher._checks > checks + 2)
+        assert not membership.watcher.tally.lost
+        dist.barrier()  # A worker that has detached would no longer be probed.
+        relaxed.detach()
+
+
+@pytest.mark.parametrize(
+    "family", [name if name == "exact" else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
+)
+def test_no_worker_is_evicted_after_all_workers_pause(pool: Pool, family: str) -> None:
+    pool.run(resume_after_a_day, 2, FAMILIES[family])
+
+
+def join_after_idling(rank: int, workers: int) -> None:
+    """Probe this process just before it asks to join, which is the earliest time at which a member could probe it."""
+
+    def probe_and_agree(iteration: int | None) -> View:
+        [answer] = ask([own_socket().process], HANG).values()
+        assert answer.stuck <= time.monotonic() - idle_until + 0.001  # The answer is rounded to milliseconds.
+        return agree(iteration)
+
+    with same_members(workers) as membership:
+        own_socket().start()  # as an earlier run in this process would
+        time.sleep(0.1)
+        idle_until, agree = time.monotonic(), membership._agree
+        with patch.object(membership, "_agree", probe_and_agree):
+            membership.change()
+
+
+def test_the_idle_time_before_a_run_is_not_a_hang(pool: Pool) -> None:
+    pool.run(join_after_idling, 1)
