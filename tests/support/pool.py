@@ -149,11 +149,15 @@ def _answer(
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told
         return False, (type(error).__name__, "".join(traceback.format_exception(error)))
     finally:
+        # The groups must outlive the task's DDP models. If DDP frees a Gloo group, it holds the GIL while it joins the
+        # group's threads, and deadlocks with a thread that needs the GIL.
+        groups = list(dist.distributed_c10d._world.pg_map)
         if dist.is_initialized() and failing and "nccl" in dist.get_backend():
             dist.distributed_c10d._abort_process_group()  # Destroying an NCCL group waits for ever for a lost worker.
         elif dist.is_initialized():
             dist.destroy_process_group()
         gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
+        groups.clear()
         if optimizers := sys.modules.get("relaxc.integrations.find_optimizers"):
             optimizers._numbers.clear()  # Otherwise a later wrapper would find a GradScaler that this task has left.
             optimizers.skip_search_for_older_objects()
