@@ -171,22 +171,25 @@ class NoAnswer(Enum):
     SILENT = "the process is stopped, or its network is down"
 
 
-class LastPause:
-    """Remembers the last interval of more than `min_seconds` in which this process neither trained nor waited."""
+class LastLongPause:
+    """Tracks this process's most recent pause longer than `min_seconds`. By default, no pause is recorded.
+
+    A process is paused when it is neither training nor waiting for other workers.
+    """
 
     def __init__(self, min_seconds: float = inf) -> None:
         self._min_seconds = min_seconds
-        self._active_at = time.monotonic()
+        self._last_active_at = time.monotonic()
         self._interval = (0.0, 0.0)
 
     def record_activity(self) -> None:
         now = time.monotonic()
-        if now - self._active_at > self._min_seconds:
-            self._interval = (self._active_at, now)
-        self._active_at = now
+        if now - self._last_active_at > self._min_seconds:
+            self._interval = (self._last_active_at, now)
+        self._last_active_at = now
 
     def overlap(self, start: float, end: float) -> float:
-        """Return how many seconds of the pause lie between two times of the monotonic clock."""
+        """Return how many seconds of the pause fall between two values of `time.monotonic()`."""
         paused_at, resumed_at = self._interval
         return max(min(end, resumed_at) - max(start, paused_at), 0.0)
 
@@ -200,7 +203,7 @@ class LivenessSocket:
         self._process = Process(secrets.token_hex(8), *listener.getsockname()[:2])
         self.descriptor = listener.detach()  # it stays open until the process ends
         self._server: native.LivenessServer | None = None
-        self.last_pause = LastPause()
+        self.last_pause = LastLongPause()
 
     @property
     def process(self) -> Process:

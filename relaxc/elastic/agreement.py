@@ -194,7 +194,7 @@ class Verdicts:
             is_awaited = has_reported and answer is not None
             seconds_waiting = self._timers.seconds(("waits", id), is_awaited and answer is not None and answer.waits)
             may_be_idle = id in tally.leaves and not has_reported  # it leaves, and nobody waits for it yet
-            if answer is not None and _hang_seconds(answer, history.asked) > timeout and not may_be_idle:
+            if answer is not None and _inactive_seconds(answer, history.asked) > timeout and not may_be_idle:
                 yield id, f"it hangs, without a forward pass or a step for {timeout:g} s"
             elif seconds_waiting > max(silent, LINK_REPORT_TIME):
                 yield id, f"it waits for the others, but has not written to the store for {silent:g} s"
@@ -202,12 +202,12 @@ class Verdicts:
                 yield id, f"it was not ready for the next view within {timeout:g} s"
 
 
-def _hang_seconds(answer: Answer, answered_at: float) -> float:
-    """Return for how long a member has been inactive, not counting this process's own last long pause.
+def _inactive_seconds(answer: Answer, probed_at: float) -> float:
+    """Return how long a peer has been inactive, minus any overlap with this process's last long pause.
 
-    All members may pause together, for example to save a checkpoint. The first to resume must not exclude the others.
+    All members may pause together, for example to save a checkpoint. The first to resume must not evict the others.
     """
-    return answer.stuck - own_socket().last_pause.overlap(answered_at - answer.stuck, answered_at)
+    return answer.stuck - own_socket().last_pause.overlap(probed_at - answer.stuck, probed_at)
 
 
 def _answers(history: History) -> bool:

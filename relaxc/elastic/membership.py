@@ -24,7 +24,16 @@ import torch.distributed as dist
 
 from relaxc.base.log import logger
 from relaxc.base.torch_compat.distributed import Store, TCPStore, abort_all_groups, lazy_nccl_options, reset_group_names
-from relaxc.comm.failure_detector import SILENT, Answer, FailureDetector, LastPause, Poller, Tracker, ask, own_socket
+from relaxc.comm.failure_detector import (
+    SILENT,
+    Answer,
+    FailureDetector,
+    LastLongPause,
+    Poller,
+    Tracker,
+    ask,
+    own_socket,
+)
 from relaxc.comm.group_addresses import lazy_gloo
 from relaxc.comm.network_interface import use_interface
 from relaxc.comm.rendezvous import Rendezvous, to_timedelta
@@ -170,7 +179,7 @@ class Membership:
         """The facts that must be equal on all members. They are compared when this process first joins."""
         self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
         self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
-        own_socket().last_pause = LastPause(min_seconds=self.limits.timeout)
+        own_socket().last_pause = LastLongPause(min_seconds=self.limits.timeout)
         self.tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
         self.watcher = Watcher(RunStore(open_store), self.tracker, self.limits.timeout)
         self.current = CurrentView(View(0), self.watcher.store.shared)
@@ -328,7 +337,7 @@ class Membership:
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
         own_socket().start()
-        own_socket().record_wait()  # Otherwise the members would take the idle time before this call for a hang.
+        own_socket().record_wait()  # Reset the hang timer, so that earlier idle time doesn't count as a hang.
         self.current.abort()
         if self.detector is not None:
             self.detector.stop()

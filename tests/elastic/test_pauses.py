@@ -16,26 +16,26 @@ from same_members import same_members
 from waiting import HANG, until
 
 from relaxc.comm import failure_detector
-from relaxc.comm.failure_detector import Answer, History, LastPause, Process, Tracker, ask, own_socket
+from relaxc.comm.failure_detector import Answer, History, LastLongPause, Process, Tracker, ask, own_socket
 from relaxc.elastic import agreement
 from relaxc.elastic.agreement import Limits, Verdicts
 from relaxc.elastic.protocol import Member, Tally, View
 
 TIMEOUT = 300
 DAY = 86_400.0
-OWN, PEER = (Member(name, Process(name, "host", 1)) for name in ("own", "peer"))
+LOCAL, PEER = (Member(name, Process(name, "host", 1)) for name in ("local", "peer"))
 
 
 class SimulatedWorker:
-    """A member with a simulated clock. Its peer responds to liveness probes, but has been idle since time 0."""
+    """A worker with a simulated clock. Its peer responds to liveness probes, but has been idle since time 0."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self._tracker = Tracker()
-        self._verdicts = Verdicts(OWN, self._tracker, Limits(silent=10, timeout=TIMEOUT))
+        self._verdicts = Verdicts(LOCAL, self._tracker, Limits(silent=10, timeout=TIMEOUT))
 
     def evicts_peer_within(self, seconds: int, activity: str) -> bool:
-        """Advance the clock while this member "trains", "waits" or "pauses", and check the peer once a second."""
+        """Simulate `activity` ("trains", "waits" or "pauses"), and return whether this worker evicts its peer."""
         for _ in range(seconds):
             self.now += 1
             if activity == "trains":
@@ -44,7 +44,7 @@ class SimulatedWorker:
                 own_socket().record_wait()
             answer = Answer(iteration=0, idle=self.now, waits=False, stuck=self.now)
             self._tracker[PEER.process] = History(answer, asked=self.now)
-            if self._verdicts.of_present_process(Tally(View(1, (OWN, PEER))), is_active=activity != "pauses"):
+            if self._verdicts.of_present_process(Tally(View(1, (LOCAL, PEER))), is_active=activity != "pauses"):
                 return True
         return False
 
@@ -55,15 +55,15 @@ def worker() -> Iterator[SimulatedWorker]:
     clock = SimpleNamespace(monotonic=lambda: worker.now)
     own_socket().start()
     with patch.object(agreement, "time", clock), patch.object(failure_detector, "time", clock):
-        own_socket().last_pause = LastPause(min_seconds=TIMEOUT)
+        own_socket().last_pause = LastLongPause(min_seconds=TIMEOUT)
         yield worker
-    own_socket().last_pause = LastPause()
+    own_socket().last_pause = LastLongPause()
 
 
 @pytest.mark.parametrize("activity", ["trains", "waits"])
 @pytest.mark.parametrize("pause", [0, 2 * TIMEOUT])
 def test_the_timeout_restarts_after_all_workers_pause(worker: SimulatedWorker, pause: int, activity: str) -> None:
-    worker.now += pause  # No thread runs meanwhile, as in a suspended process.
+    worker.now += pause  # Simulate a suspended process, which runs no checks.
     assert not worker.evicts_peer_within(TIMEOUT, activity)
     assert worker.evicts_peer_within(2, activity)
 
@@ -81,7 +81,7 @@ def test_repeated_long_pauses_do_not_hide_a_hang(worker: SimulatedWorker) -> Non
 
 
 def resume_after_a_day(rank: int, workers: int, spec: str) -> None:
-    """Make a step after a simulated pause of a day, while the peer's answers still report that pause."""
+    """Run one step after a simulated one-day pause, while the peer still appears inactive."""
     read_answer = failure_detector._read_answer
 
     def read_stale_answer(*arguments):
@@ -92,7 +92,7 @@ def resume_after_a_day(rank: int, workers: int, spec: str) -> None:
     optimizer = loops.sgd(model)
     with same_members(workers) as membership:
         relaxed = loops.plan(spec).attach(model, optimizer, membership=membership)
-        own_socket().last_pause._active_at -= DAY
+        own_socket().last_pause._last_active_at -= DAY
         model(loops.batch(rank, 0)[0]).square().mean().backward()
         optimizer.step()
         peer = membership.view.members[1 - membership.rank].process
@@ -101,7 +101,7 @@ def resume_after_a_day(rank: int, workers: int, spec: str) -> None:
             checks = membership.watcher._checks
             until(lambda: membership.watcher._checks > checks + 2)
         assert not membership.watcher.tally.lost
-        dist.barrier()  # A worker that has detached would no longer be probed.
+        dist.barrier()  # Keep both workers attached until each has probed the other.
         relaxed.detach()
 
 
@@ -113,17 +113,18 @@ def test_no_worker_is_evicted_after_all_workers_pause(pool: Pool, family: str) -
 
 
 def join_after_idling(rank: int, workers: int) -> None:
-    """Probe this process just before it asks to join, which is the earliest time at which a member could probe it."""
+    """Check that a process resets its hang timer before other workers can probe it."""
 
     def probe_and_agree(iteration: int | None) -> View:
         [answer] = ask([own_socket().process], HANG).values()
         assert answer.stuck <= time.monotonic() - idle_until + 0.001  # The answer is rounded to milliseconds.
-        return agree(iteration)
+        return original_agree(iteration)
 
     with same_members(workers) as membership:
-        own_socket().start()  # as an earlier run in this process would
+        own_socket().start()  # Simulate an earlier run that started the socket.
         time.sleep(0.1)
-        idle_until, agree = time.monotonic(), membership._agree
+        idle_until = time.monotonic()
+        original_agree = membership._agree
         with patch.object(membership, "_agree", probe_and_agree):
             membership.change()
 

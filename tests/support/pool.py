@@ -149,8 +149,8 @@ def _answer(
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told
         return False, (type(error).__name__, "".join(traceback.format_exception(error)))
     finally:
-        # The groups must outlive the task's DDP models. If DDP frees a Gloo group, it holds the GIL while it joins the
-        # group's threads, and deadlocks with a thread that needs the GIL.
+        # The groups must outlive the task's DDP models. If DDP drops the last reference to a Gloo group, the destructor
+        # holds the GIL while it waits for Gloo's threads to exit, and deadlocks if one of them needs the GIL.
         groups = list(dist.distributed_c10d._world.pg_map)
         if dist.is_initialized() and failing and "nccl" in dist.get_backend():
             dist.distributed_c10d._abort_process_group()  # Destroying an NCCL group waits for ever for a lost worker.
