@@ -90,7 +90,6 @@ class ModelCalls:
 
     def _check_forward(self) -> None:
         """Refuse a replaced parameter (ModelError RX0413), and the capture of a CUDA graph (ExchangeError RX0631)."""
-        own_socket().record_event(self.worker.progress.iterations)
         if torch.is_grad_enabled():
             if is_capturing():
                 raise ExchangeError(
@@ -108,6 +107,7 @@ class ModelCalls:
     def _start_forward(self, whole: bool) -> None:
         """Begin the iteration if this pass trains. `whole` is True for a pass of the whole model."""
         worker = self.worker
+        own_socket().record_event(worker.progress.iterations)
         if current_pass() != NO_PASS:  # Activation checkpointing repeats a forward pass within backward().
             return
         if whole and worker.recovery is not None:

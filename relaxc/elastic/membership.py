@@ -222,6 +222,7 @@ class Membership:
             # From now on, new processes must not begin the run anew, even if all members are killed at once.
             self._try_store(lambda store: store.set("iteration", str(iteration)))
         self._iteration_seconds = min(now - watcher.iteration_ended, 1.1 * self._iteration_seconds + 1e-4)
+        own_socket().record_event(iteration)  # Record a pause before the watcher may evict peers again.
         watcher.iteration = iteration
         watcher.iteration_ended = now
 

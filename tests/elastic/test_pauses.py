@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import loops
 import pytest
+import torch
 import torch.distributed as dist
 from families import FAMILIES
 from pool import Pool
@@ -131,3 +133,35 @@ def join_after_idling(rank: int, workers: int) -> None:
 
 def test_the_idle_time_before_a_run_is_not_a_hang(pool: Pool) -> None:
     pool.run(join_after_idling, 1)
+
+
+def end_iteration_after_a_day(rank: int, workers: int) -> None:
+    with same_members(workers) as membership:
+        membership.change()
+        own_socket().last_pause._last_active_at -= DAY
+        membership.iteration = 1  # From here on, this worker may evict its peers.
+        assert own_socket().last_pause.overlap(-inf, inf) >= DAY
+
+
+def test_a_pause_is_recorded_before_a_worker_may_evict_its_peers(pool: Pool) -> None:
+    pool.run(end_iteration_after_a_day, 1)
+
+
+def evaluate_after_idling(rank: int, workers: int, call: str) -> None:
+    model = loops.mlp()
+    with same_members(workers) as membership:
+        relaxed = loops.plan(FAMILIES["exact"]).attach(model, loops.sgd(model), membership=membership)
+        modules = {"eager": model, "compiled": torch.compile(model, backend="eager"), "submodule": model[0]}
+        evaluate = torch.no_grad()(modules[call])
+        evaluate(loops.batch(rank, 0)[0])
+        time.sleep(0.1)
+        idle_until = time.monotonic()
+        evaluate(loops.batch(rank, 0)[0])
+        [answer] = ask([own_socket().process], HANG).values()
+        assert answer.stuck <= time.monotonic() - idle_until + 0.001
+        relaxed.detach()
+
+
+@pytest.mark.parametrize("call", ["eager", "compiled", "submodule"])
+def test_a_forward_pass_resets_the_hang_timer(pool: Pool, call: str) -> None:
+    pool.run(evaluate_after_idling, 1, call)
