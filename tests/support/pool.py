@@ -19,12 +19,15 @@ import tempfile
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from waiting import HANG
 
 FORK_SERVER = mp.get_context("forkserver")
 FORK_SERVER.set_forkserver_preload(["preloaded"])
+
+_groups_to_free: list[Any] = []
+"""Keeps the process groups of finished tasks alive until `_free_unused_groups` frees them."""
 
 
 class WorkerError(AssertionError):
@@ -63,7 +66,7 @@ class Pool:
         store = self._folder / str(next(self._count))
         where = (inspect.getsourcefile(function), function.__qualname__)
         for rank in range(workers):
-            self._workers[rank][1].send((rank, workers, str(store), where, arguments, failing))
+            self._send(rank, (rank, workers, str(store), where, arguments, failing))
         answers = []
         for rank in range(workers - failing):
             connection = self._workers[rank][1]
@@ -75,16 +78,29 @@ class Pool:
             self.close()
         return answers
 
+    def _send(self, rank: int, task: tuple[Any, ...]) -> None:
+        try:
+            self._workers[rank][1].send(task)
+        except ConnectionError:
+            self._close_and_report_crash(rank, "before this task")
+
     def _receive(self, rank: int, connection: Any) -> tuple[bool, Any]:
         try:
             answer: tuple[bool, Any] = connection.recv()
         except (EOFError, ConnectionResetError):
-            process = self._workers[rank][0]
-            process.join(HANG)
-            self.close()
-            traces = "".join(path.read_text() for path in self._folder.glob("*.trace"))
-            raise WorkerError(rank, "EOFError", f"the worker ended with {process.exitcode}\n{traces}") from None
+            self._close_and_report_crash(rank, "during this task")
         return answer
+
+    def _close_and_report_crash(self, rank: int, when: str) -> NoReturn:
+        """End all workers, and raise WorkerError with the exit code of `rank` and the stacks of the crashed workers."""
+        process = self._workers[rank][0]
+        process.join(HANG)
+        trace_files = [self._folder / f"{worker.pid}.trace" for worker, _connection in self._workers]
+        self.close()
+        stacks = "".join(trace.read_text() for trace in trace_files if trace.exists())
+        raise WorkerError(
+            rank, "EOFError", f"the worker died {when} (exit code {process.exitcode})\n{stacks}"
+        ) from None
 
     def _abort(self, workers: int) -> str:
         """End all workers, and return the stacks of all threads of the first `workers` ranks."""
@@ -149,18 +165,32 @@ def _answer(
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told
         return False, (type(error).__name__, "".join(traceback.format_exception(error)))
     finally:
-        # The groups must outlive the task's DDP models. If DDP drops the last reference to a Gloo group, the destructor
-        # holds the GIL while it waits for Gloo's threads to exit, and deadlocks if one of them needs the GIL.
-        groups = list(dist.distributed_c10d._world.pg_map)
+        _groups_to_free.extend(dist.distributed_c10d._world.pg_map)
         if dist.is_initialized() and failing and "nccl" in dist.get_backend():
             dist.distributed_c10d._abort_process_group()  # Destroying an NCCL group waits for ever for a lost worker.
         elif dist.is_initialized():
             dist.destroy_process_group()
         gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
-        groups.clear()
+        _free_unused_groups()
         if optimizers := sys.modules.get("relaxc.integrations.find_optimizers"):
             optimizers._numbers.clear()  # Otherwise a later wrapper would find a GradScaler that this task has left.
             optimizers.skip_search_for_older_objects()
+
+
+def _free_unused_groups() -> None:
+    """Free each group of `_groups_to_free` that no other Python object refers to.
+
+    The destructor of a Gloo group joins the group's threads, so this function must drop the last reference:
+
+    - If a DDP model frees the group, the destructor holds the GIL, and deadlocks with a Gloo thread that needs the GIL.
+    - If a future's callback frees the group, the destructor runs on a Gloo thread. This thread tries to join itself,
+      and the process aborts.
+
+    The pool does not protect groups that a task destroys itself.
+    """
+    for index in reversed(range(len(_groups_to_free))):
+        if sys.getrefcount(_groups_to_free[index]) == 2:  # The list and getrefcount each hold one reference.
+            del _groups_to_free[index]
 
 
 def _function(path: str, name: str) -> Callable[..., Any]:
