@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import cases
 import pytest
-import quick_kernels
 from hypothesis import HealthCheck, settings
 from pool import Pool
 from worker_processes import WorkerProcesses
+
+from relaxc.build.compiler import OPTIMIZE
 
 MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
@@ -33,21 +35,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the slow tests, and more cases of the others")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Set the environment, before test modules choose their cases and before other processes start."""
     paths = [str(config.rootpath), str(config.rootpath / "tests" / "support")]  # the latter has sitecustomize.py
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # several test files run at the same time on few cores
     os.environ.setdefault("GLIBC_TUNABLES", MALLOC_SETTINGS)
-    if config.getoption("--all"):
-        os.environ[cases.VARIABLE] = "1"
+    os.environ[cases.VARIABLE] = "1" if config.getoption("--all") else "0"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Don't import a file whose tests are all slow, since each process of `make test` would pay for its imports."""
     if config.getoption("--all") or not collection_path.match("test_*.py"):
         return None
-    return "\npytestmark = pytest.mark.slow\n" in collection_path.read_text() or None
+    return bool(re.search(r"^pytestmark = \[?pytest.mark.slow\b", collection_path.read_text(), re.MULTILINE)) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -61,8 +63,9 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Let the test and its commands compile kernels with -O0, which takes a fifth of the time, unless it tests them."""
     is_of_kernels = item.path.is_relative_to(Path(__file__).with_name("kernels"))
-    quick_kernels.use(quick_kernels.SHIPPED if is_of_kernels else quick_kernels.QUICK)
+    os.environ[OPTIMIZE] = "1" if is_of_kernels or item.get_closest_marker("optimized") else "0"
 
 
 @pytest.fixture

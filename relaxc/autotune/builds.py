@@ -16,7 +16,7 @@ import msgspec
 from relaxc.base import resources
 from relaxc.base.background import BackgroundCall
 from relaxc.build import cache
-from relaxc.build.compiler import cpu_from_system
+from relaxc.build.compiler import cpu_from_system, kernel_flags
 from relaxc.build.kernels import LIBRARY, SOURCE, Targets, build_kernels, find_cached_kernels, only_for_dtypes
 from relaxc.build.plan_directory import MANIFEST
 from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
@@ -45,7 +45,7 @@ class BuildRequest(msgspec.Struct, frozen=True):
     @property
     def key(self) -> str:
         """The key in the cache. Unlike the key of `compile_plan`, it needs no check of the spec and no C++ compiler."""
-        return cache.key_of([cache.fingerprint(), repr(self), str(cpu_from_system())])
+        return cache.key_of([cache.fingerprint(), repr(self), str(cpu_from_system()), *kernel_flags()])
 
 
 class BuildResult(msgspec.Struct, frozen=True):

@@ -250,3 +250,12 @@ KERNEL_FLAGS = (
     "-shared",
 )
 """Flags for generated kernels. They are part of every cache key, since the bits of the results depend on them."""
+OPTIMIZE = "RELAXC_OPTIMIZE"
+"""If this variable is 0, kernels are compiled without optimization. They compute the same bits, but slowly."""
+
+
+def kernel_flags() -> tuple[str, ...]:
+    """Return KERNEL_FLAGS, with -O0 in place of -O3 if the variable OPTIMIZE is 0."""
+    if os.environ.get(OPTIMIZE) == "0":
+        return tuple("-O0" if flag == "-O3" else flag for flag in KERNEL_FLAGS)
+    return KERNEL_FLAGS

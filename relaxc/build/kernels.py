@@ -13,7 +13,7 @@ from pathlib import Path
 from relaxc.base import resources
 from relaxc.build import cache, nvrtc
 from relaxc.build.cache import on_stderr
-from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find, missing_flags
+from relaxc.build.compiler import compile_file, find, kernel_flags, missing_flags
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
 from relaxc.plan.manifest import Manifest
@@ -62,7 +62,7 @@ def build_kernels(source: str) -> Path:
             return library
         raise
     runtime = resources.folder("runtime")
-    flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
+    flags = [*kernel_flags(), *compiler.extra_kernel_flags]
     key = f"{_source_key(source)}-{cache.key_of([*flags, compiler.version, str(compiler.cpu)])}"
 
     def build(folder: Path) -> None:
@@ -87,7 +87,7 @@ def cpu_of(library: Path) -> str:
 
 def _source_key(source: str) -> str:
     """Return a hash of the inputs that decide the kernels' results: the code, the headers and the fixed flags."""
-    return cache.key_of([_code(source), *headers(resources.folder("runtime")), *KERNEL_FLAGS])
+    return cache.key_of([_code(source), *headers(resources.folder("runtime")), *kernel_flags()])
 
 
 def _code(source: str) -> str:

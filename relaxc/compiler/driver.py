@@ -12,7 +12,7 @@ import msgspec
 from relaxc.base.resources import PLAN_SPEC
 from relaxc.build import cache
 from relaxc.build.cache import fingerprint, on_stderr
-from relaxc.build.compiler import KERNEL_FLAGS, cpu_from_system, find
+from relaxc.build.compiler import cpu_from_system, find, kernel_flags
 from relaxc.build.kernels import (
     CUDA_SOURCE,
     LIBRARY,
@@ -137,13 +137,13 @@ def _identity(
     """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
     yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
-    yield from cautions_of(checked.spec)
+    yield from (*cautions_of(checked.spec), *kernel_flags())
     try:
         compiler = find()
     except BuildError:  # The plan may have no kernels, or the cache may have them.
         yield str(cpu_from_system())
     else:
-        yield from (compiler.version, str(compiler.cpu), *KERNEL_FLAGS)
+        yield from (compiler.version, str(compiler.cpu))
 
 
 def _write_plan(

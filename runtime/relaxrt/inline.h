@@ -7,6 +7,9 @@
 #define RELAXRT_INLINE static __device__ __forceinline__
 #define RELAXRT_SHARED static __device__ __noinline__
 #define RELAXRT_C(function) ::function
+#elif !defined(RELAXRT_INLINE) && !defined(__OPTIMIZE__)  // Forced inlining would double the time of a build with -O0.
+#define RELAXRT_INLINE static inline
+#define RELAXRT_SHARED static
 #elif !defined(RELAXRT_INLINE)
 #define RELAXRT_INLINE static inline __attribute__((always_inline))
 #define RELAXRT_SHARED static __attribute__((noinline))

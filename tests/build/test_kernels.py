@@ -46,6 +46,16 @@ def test_the_entry_depends_on_cpu_and_compiler(root: Path, monkeypatch: pytest.M
         assert kernels.build_kernels(SOURCE) != library
 
 
+def test_unoptimized_kernels_have_their_own_entry(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a run after the tests, or a host without a compiler, would train with slow kernels."""
+    monkeypatch.setenv("RELAXC_OPTIMIZE", "0")
+    assert "-O0" in compiler.kernel_flags() and "-O3" not in compiler.kernel_flags()
+    unoptimized = kernels.build_kernels(SOURCE)
+    monkeypatch.delenv("RELAXC_OPTIMIZE")
+    assert "-O3" in compiler.kernel_flags() and kernels.find_cached_kernels(SOURCE) is None
+    assert kernels.build_kernels(SOURCE) != unoptimized
+
+
 def test_without_a_compiler_the_cache_serves_the_libraries_that_this_cpu_can_run(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,8 @@ from relaxc.build.runtime_library import build_runtime
 from relaxc.predict.cost_model import CANDIDATES
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
+pytestmark = pytest.mark.optimized  # The autotuner times the kernels.
+
 SCRIPT = DDP_SCRIPTS / "until_kept.py"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 

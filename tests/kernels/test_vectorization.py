@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 from cases import round_robin
-from quick_kernels import SHIPPED
 from waiting import HANG
 
 from relaxc.base.resources import folder
-from relaxc.build.compiler import find
+from relaxc.build.compiler import KERNEL_FLAGS, find
 from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
@@ -55,7 +54,7 @@ def scalar_loops(source: str, processor: str, where: Path) -> list[str]:
     """Compile `source`, and return the place and the text of each loop over elements that g++ has not vectorized."""
     compiler, file = find(), where / "kernels.cpp"
     file.write_text(source)
-    flags = [*SHIPPED, *compiler.extra_kernel_flags, f"-march={processor}", "-fopt-info-vec-optimized-missed"]
+    flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags, f"-march={processor}", "-fopt-info-vec-optimized-missed"]
     command = [*compiler.command, *flags, f"-I{folder('runtime')}", "-S", str(file), "-o", os.devnull]
     report = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=True).stderr
     assert "loop vectorized" in report

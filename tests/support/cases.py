@@ -1,7 +1,7 @@
-"""Choice of test cases: `make test` runs a part of each large product of parameters, `make test-all` runs all of it.
+"""Choice of test cases: `make test` runs a part of each large product of parameters, and --all runs all of it.
 
 In the part, the values of a parameter take turns, so that each of them is still tested with many of the others.
-Only `round_robin` gives both targets the same part.
+Only `round_robin` gives the same part under --all. sampling.py draws the sample that `make test-all` runs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ VARIABLE = "RELAXC_ALL_TESTS"
 
 
 def all_cases() -> bool:
-    return VARIABLE in os.environ
+    return os.environ.get(VARIABLE) == "1"
 
 
 def pairs(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
@@ -58,6 +58,9 @@ def short_or_full(short: int, full: int) -> int:
     return full if all_cases() else short
 
 
-def worker_counts() -> tuple[int, ...]:
-    """Return the numbers of workers from 1 to 5, for `pairs`. In `make test` the cheaper ones are more frequent."""
-    return (1, 2, 3, 4, 5) if all_cases() else (1, 2, 3, 4, 2, 3, 5, 2, 3, 2, 2, 3)
+def with_worker_counts(names: Iterable[str], fast: Iterable[str]) -> list[tuple[str, int]]:
+    """Pair each name in `fast` with a number of workers. --all adds each of `names` with 1, 2 and one larger number."""
+    cases = round_robin(fast, (3, 2, 2, 3, 2, 5, 3, 2, 4, 3, 2, 1))  # The cheaper numbers are more frequent.
+    if all_cases():
+        cases += [*itertools.product(names, (1, 2)), *round_robin(names, (3, 4, 5))]
+    return list(dict.fromkeys(cases))

@@ -2,10 +2,10 @@
 
 import gc
 import importlib
-
-import quick_kernels
+import os
 
 from relaxc.build.cache import fingerprint
+from relaxc.build.compiler import OPTIMIZE
 from relaxc.compiler.pipeline import manifest_of
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.elastic import agreement
@@ -29,5 +29,5 @@ fingerprint()
 # The first compilation loads the grammar, the built-in specs and the templates.
 manifest_of(Source("warm-up", "relax with choco"), {}, "warm-up")
 agreement.RETURN_TIME = 0.0  # no member returns to the new store of a test
-quick_kernels.use(quick_kernels.QUICK)
+os.environ[OPTIMIZE] = "0"  # The first test that needs workers may have the marker `optimized`.
 gc.freeze()  # a collection in a worker then visits only what tests have made

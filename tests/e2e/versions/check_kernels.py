@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import quick_kernels
 from environments import newest_clang, program
 from folders import ROOT
 from kernel_calls import KEY, OWN, SHARED
@@ -66,6 +65,7 @@ def build_driver(cxx: list[str], folder: Path) -> Path:
     return folder / "main"
 
 
+@pytest.mark.optimized
 @pytest.mark.parametrize("target", ["aarch64", "clang", "newest-clang"])
 def test_kernels_write_the_bytes_of_this_machine(target: str, tmp_path: Path) -> None:
     if target == "aarch64":
@@ -73,8 +73,7 @@ def test_kernels_write_the_bytes_of_this_machine(target: str, tmp_path: Path) ->
     else:
         clang = program("clang++") if target == "clang" else str(newest_clang())
         command = [build_driver([clang, "-march=native"], tmp_path)]
-    with quick_kernels.shipped():
-        here = ctypes.CDLL(str(build_kernels(emit_kernels(kernels()))))
+    here = ctypes.CDLL(str(build_kernels(emit_kernels(kernels()))))
     different = []
     for index, (kernel, launch) in enumerate(zip(kernels(), emit_cuda(kernels())[1], strict=True)):
         given = drawn(kernel, launch, index)

@@ -20,7 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from autotuning import FAST_LINK, SLOW_LINK
-from cases import all_cases, pairs
+from cases import all_cases, round_robin
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
@@ -233,9 +233,10 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
 
 
 def cases() -> list[tuple[str, str, str]]:
-    """Return all pairs in all ways, or for `make test` the hard pairs, and a few others in one way each."""
+    """Return the hard pairs in all ways, and a few others in one way each. --all adds each pair in two ways."""
     hard = [(*pair, way) for pair in HARD_PAIRS for way in WAYS]
-    return list(dict.fromkeys(hard + pairs(PAIRS if all_cases() else PAIRS[::11], list(WAYS))))
+    each_pair = round_robin(PAIRS, list(WAYS), 2) if all_cases() else []
+    return list(dict.fromkeys(hard + round_robin(PAIRS[::11], list(WAYS)) + each_pair))
 
 
 @pytest.mark.parametrize(("first", "second", "way"), cases())

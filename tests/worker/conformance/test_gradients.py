@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import one_in, pairs, some_of, worker_counts
+from cases import with_worker_counts
 from pool import Pool
 from route_messages import MessageInterpreter
 from verified_programs import to_program
@@ -142,10 +142,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    pairs(
-        [*some_of(LIBRARY, "four_bits", "two_bits", "bf16"), *one_in(9, list(VARIANTS))],
-        worker_counts()[::-1],
-    ),
+    with_worker_counts([*LIBRARY, *VARIANTS], fast=["bf16", "four_bits", "two_bits", *list(VARIANTS)[::9]]),
 )
 def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec = text_of(name)

@@ -5,12 +5,13 @@ Only sums of an uncompressed all-reduce may differ in their last bits. The bytes
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import os
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
-from cases import all_cases, pairs, some_of, worker_counts
+from cases import all_cases, pairs, with_worker_counts
 from extremes import EXTREMES
 from pool import Pool, WorkerError
 from verified_programs import to_program
@@ -325,13 +326,12 @@ def train(
     `as_shipped` compiles kernels as for users.
     """
     import torch
-    from quick_kernels import shipped
 
     import relaxc
 
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=momentum)
-    with shipped() if as_shipped else nullcontext():
+    with patch.dict(os.environ, RELAXC_OPTIMIZE=str(int(as_shipped))):
         plan = relaxc.compile(spec, model=model)
     relaxed = plan.attach(model, optimizer)
     if broken:  # The kernels must get the NaN. `SharedSkips` would replace it by zeros, which test_skipped_steps tests.
@@ -413,12 +413,19 @@ def only_encoded(spec: str) -> bool:
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    pairs(
-        [
-            *some_of(LIBRARY, "delayed_sgd", "late_updates", "choco", "dpsgd"),
-            *some_of(OTHERS, "diloco", "compensated delay", "streaming_diloco", "two bodies", "extremes"),
+    with_worker_counts(
+        [*LIBRARY, *OTHERS],
+        fast=[
+            "choco",
+            "delayed_sgd",
+            "dpsgd",
+            "late_updates",
+            "diloco",
+            "compensated delay",
+            "streaming_diloco",
+            "two bodies",
+            "extremes",
         ],
-        worker_counts()[::-1],
     ),
 )
 def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:

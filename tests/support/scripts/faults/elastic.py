@@ -9,7 +9,6 @@ import sys
 import time
 from pathlib import Path
 
-import quick_kernels
 import torch
 import torch.distributed as dist
 from loops import CODED
@@ -18,7 +17,6 @@ from worker_processes import NEVER, plan_of
 
 atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its objects at exit
 torch.set_num_threads(1)
-quick_kernels.use(quick_kernels.QUICK)
 what, folder = sys.argv[1], Path(sys.argv[2])
 attempt, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
 # Each attempt has its own store prefix. Otherwise Gloo in torch 2.13 reads the previous attempt's addresses.

@@ -5,12 +5,10 @@ import os
 import sys
 import time
 
-import quick_kernels
 import torch
 
 import relaxc
 
-quick_kernels.use(quick_kernels.QUICK)
 membership = relaxc.membership(os.environ["STORE"], min_workers=2)
 model = torch.nn.Linear(64, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
