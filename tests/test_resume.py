@@ -60,7 +60,7 @@ def passed_tests(run: subprocess.CompletedProcess[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("processes", [0, 2])
-def test_a_killed_run_goes_on_until_the_tree_changes(processes: int, tmp_path: Path) -> None:
+def test_a_killed_run_goes_on_until_the_code_changes(processes: int, tmp_path: Path) -> None:
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
     (tmp_path / ".gitignore").write_text("build/\n__pycache__/\n")
     (tmp_path / "test_suite.py").write_text(SUITE)
@@ -71,9 +71,13 @@ def test_a_killed_run_goes_on_until_the_tree_changes(processes: int, tmp_path: P
     assert "skipping 1 tests that have passed" in second.stdout
     assert not passed_tests(run_suite(tmp_path, processes))
 
-    (tmp_path / "test_other.py").write_text("def test_other(): pass")
+    (tmp_path / "test_other.py").write_text("def test_other(): pass  # reads README.md")
     assert passed_tests(run_suite(tmp_path, processes)) == {"other"}
     (tmp_path / "test_suite.py").write_text(f"{SUITE}# a change\n")
     assert len(passed_tests(run_suite(tmp_path, processes))) == 4
+    (tmp_path / "guide.md").touch()
+    assert not passed_tests(run_suite(tmp_path, processes))
+    (tmp_path / "README.md").touch()
+    assert passed_tests(run_suite(tmp_path, processes)) == {"other"}
     (tmp_path / "product.py").touch()
     assert len(passed_tests(run_suite(tmp_path, processes))) == 5

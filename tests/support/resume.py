@@ -1,7 +1,8 @@
 """A plugin of pytest that lets an interrupted run go on: `--resume=FILE` leaves out the tests that have passed.
 
-The file's first line is a hash of the working tree without the test files. Each further line is a test that has passed
-with this tree, and a hash of its own file. So the repair of a test repeats only its file, and any other change repeats
+The file's first line is a hash of the settings and of the *code*: all files but the test files and the pages. Each
+further line is a test that has passed with this code, and a hash of its own file and of the pages that this file reads.
+So the repair of a test repeats only its file, an edit of a page repeats only its readers, and any other change repeats
 all tests. This needs the rule that no test file imports another one.
 
 pytest's own `--stepwise` stops at the first failure, doesn't work with xdist, and saves nothing if it is killed.
@@ -19,9 +20,16 @@ from typing import NamedTuple
 
 import pytest
 
+READ_ALL_PAGES = (
+    "tests/docs/",
+    "tests/benchmarks/test_benchmarks.py",
+    "tests/benchmarks/test_figures_of_the_front_pages.py",
+)
+"""The test files that find pages by a search, and not by their names."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "note each test that passes in FILE, and leave out the noted tests unless the working tree has changed"
+    text = "note each test that passes in FILE, and leave out the noted tests unless the code has changed"
     parser.addoption("--resume", type=Path, metavar="FILE", help=text)
 
 
@@ -29,29 +37,44 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):  # a process of xdist, whose reports go to the main process
         config.pluginmanager.register(Selection(config.workerinput.get("passed_tests", [])))
     elif path := config.getoption("--resume"):
-        record = Record(path, read_hashes(config))
+        hashes, settings = (
+            read_hashes(config),
+            (sys.prefix, config.getoption("--all", False), os.environ.get("TEST_GPU")),
+        )
+        record = Record(path, _hash_of(hashes.code, settings), hashes.test_files)
         config.pluginmanager.register(record)
         config.pluginmanager.register(Selection(record.earlier))
 
 
 class Hashes(NamedTuple):
-    """`tree` covers the settings and all files but the test files. `test_files` has a hash for each test file."""
+    """`code` covers all files but the test files and the pages. `test_files` has a hash for each test file."""
 
-    tree: str
+    code: str
     test_files: dict[str, str]
 
 
 def read_hashes(config: pytest.Config) -> Hashes:
-    """Hash the files that git doesn't ignore, and the settings that change what a test does."""
+    """Hash the files that git doesn't ignore."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     names = subprocess.run(listing, cwd=config.rootpath, capture_output=True, text=True, check=False).stdout
     if not names:
         return Hashes(uuid.uuid4().hex, {})  # Outside of a checkout a change can't be seen, so each run starts anew.
     files = [name for name in sorted(names.split("\0")) if (config.rootpath / name).is_file()]
-    hashes = {name: hashlib.sha256((config.rootpath / name).read_bytes()).hexdigest() for name in files}
-    test_files = {name: hashes.pop(name) for name in files if Path(name).match("test_*.py")}
-    settings = (sys.prefix, config.getoption("--all", False), os.environ.get("TEST_GPU"))
-    return Hashes(hashlib.sha256(repr((settings, hashes)).encode()).hexdigest(), test_files)
+    code = {name: hashlib.sha256((config.rootpath / name).read_bytes()).hexdigest() for name in files}
+    pages = {name: code.pop(name) for name in files if name.endswith(".md") or name.startswith("docs/images/")}
+    tests = {name: code.pop(name) for name in files if Path(name).match("test_*.py")}
+    test_files = {name: _hash_of(own, _pages_read_by(name, config.rootpath, pages)) for name, own in tests.items()}
+    return Hashes(_hash_of(code), test_files)
+
+
+def _pages_read_by(test_file: str, root: Path, pages: dict[str, str]) -> dict[str, str]:
+    """Return the pages whose file names occur in the test file, or all pages if it is among READ_ALL_PAGES."""
+    text = (root / test_file).read_text()
+    return {name: own for name, own in pages.items() if test_file.startswith(READ_ALL_PAGES) or Path(name).name in text}
+
+
+def _hash_of(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()
 
 
 class Selection:
@@ -67,13 +90,13 @@ class Selection:
 class Record:
     """Appends each test to the file as soon as it has passed, so that a killed run loses nothing."""
 
-    def __init__(self, path: Path, hashes: Hashes) -> None:
+    def __init__(self, path: Path, header: str, test_files: dict[str, str]) -> None:
         lines = path.read_text().splitlines() if path.exists() else []
-        if lines[:1] != [hashes.tree]:
-            lines = [hashes.tree]
+        if lines[:1] != [header]:
+            lines = [header]
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(f"{hashes.tree}\n")
-        self._path, self._test_files = path, hashes.test_files
+            path.write_text(f"{header}\n")
+        self._path, self._test_files = path, test_files
         tests = (line.partition(" ")[2] for line in lines[1:])
         self.earlier = [test for test, line in zip(tests, lines[1:], strict=True) if line == self._line(test)]
         self._not_passed: set[str] = set()
@@ -94,7 +117,7 @@ class Record:
                 file.write(f"{self._line(report.nodeid)}\n")
 
     def pytest_report_header(self) -> list[str]:
-        text = f"skipping {len(self.earlier)} tests that have passed with this tree; delete {self._path} to run them"
+        text = f"skipping {len(self.earlier)} tests that have passed with this code; delete {self._path} to run them"
         return [text] if self.earlier else []
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
