@@ -77,6 +77,7 @@ def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int)
     close(pool.run(train, workers, spec, setup(of), steps), simulated(spec, of, settings, workers, steps))
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("name", "workers"),
     [

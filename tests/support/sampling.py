@@ -1,0 +1,71 @@
+"""A plugin of pytest that thins out the large products of parameters: `--all --sample` runs a seeded sample of each.
+
+Each function keeps the cases of `make test`, and at most MOST_FURTHER_CASES further ones. A function with the marker
+`every_case` keeps all its cases.
+"""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import sys
+from collections import defaultdict
+from dataclasses import astuple, dataclass
+
+import pytest
+from resume import read_hashes
+
+MOST_FURTHER_CASES = 4
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", action="store_true", help="with --all: run only a sample of each function's cases")
+    parser.addoption("--seed", help="the seed of --sample; by default it changes with the code, but not with the pages")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not config.getoption("--sample"):
+        return
+    if hasattr(config, "workerinput"):  # a process of xdist
+        config.pluginmanager.register(Sample(*config.workerinput["sample"]))
+    else:
+        config.pluginmanager.register(
+            Sample(config.getoption("--seed") or read_hashes(config).code[:8], fast_tests(config))
+        )
+
+
+def fast_tests(config: pytest.Config) -> list[str]:
+    """Return the tests of `make test`. Modules choose their cases on import, so another process must collect them."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *config.args]
+    listing = subprocess.run(command, cwd=config.invocation_params.dir, capture_output=True, text=True, check=False)
+    return [line for line in listing.stdout.splitlines() if "::" in line]
+
+
+@dataclass(eq=False)
+class Sample:
+    """Selects the cases, and prints the seed."""
+
+    seed: str
+    fast_tests: list[str]
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node) -> None:
+        node.workerinput["sample"] = astuple(self)
+
+    @pytest.hookimpl(tryfirst=True)  # The sample must not depend on the tests that -k or --resume leave out.
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        fast, further_cases = set(self.fast_tests), defaultdict(list)
+        for item in items:
+            if item.nodeid not in fast and not item.get_closest_marker("every_case"):
+                further_cases[item.nodeid.partition("[")[0]].append(item)
+        left_out = set()
+        for function, cases in further_cases.items():
+            random.Random(f"{self.seed} {function}").shuffle(cases)
+            left_out.update(cases[MOST_FURTHER_CASES:])
+        items[:] = [item for item in items if item not in left_out]
+
+    def pytest_report_header(self) -> str:
+        return f"a sample of the cases; --seed={self.seed} repeats it"
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        terminalreporter.write_line(self.pytest_report_header())

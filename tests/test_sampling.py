@@ -1,0 +1,59 @@
+"""`make test-all` runs a seeded sample of each large product of cases (tests/support/sampling.py)."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from sampling import MOST_FURTHER_CASES
+from waiting import HANG
+
+pytestmark = pytest.mark.slow
+
+CONFTEST = """
+import os
+
+def pytest_addoption(parser):
+    parser.addoption("--all", action="store_true")
+
+def pytest_sessionstart(session):
+    os.environ["CASES"] = "100" if session.config.getoption("--all") else "10"
+"""
+SUITE = """
+import os
+import pytest
+
+@pytest.mark.parametrize("case", range(int(os.environ["CASES"])))
+def test_large(case):
+    pass
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("case", range(int(os.environ["CASES"])))
+def test_exempt(case):
+    pass
+"""
+
+
+def run_sample(folder: Path, *options: str) -> tuple[set[tuple[str, str]], str]:
+    """Return the function and the case of each test that has run, and the printed seed."""
+    command = [sys.executable, "-m", "pytest", "-p", "sampling", "-p", "xdist", "-v", "--all", "--sample", *options]
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG, check=True
+    )
+    return set(re.findall(r"::test_(\w+)\[(\d+)\]", done.stdout)), re.findall(r"--seed=\w+", done.stdout)[-1]
+
+
+def test_the_sample_has_all_fast_cases_and_the_printed_seed_repeats_it(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_suite.py").write_text(SUITE)
+    cases, seed = run_sample(tmp_path, "-n2")
+    assert Counter(function for function, _ in cases) == {"large": 10 + MOST_FURTHER_CASES, "exempt": 100}
+    assert {("large", str(case)) for case in range(10)} <= cases
+    assert run_sample(tmp_path, seed) == (cases, seed)
+    assert run_sample(tmp_path, "--seed=1")[0] != run_sample(tmp_path, "--seed=2")[0]
