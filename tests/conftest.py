@@ -24,7 +24,7 @@ settings.register_profile("new", deadline=None, suppress_health_check=[HealthChe
 settings.register_profile("fixed", settings.get_profile("new"), derandomize=True)
 settings.load_profile("fixed")
 
-pytest_plugins = ["resume", "sampling"]
+pytest_plugins = ["forked_python.dispatcher", "resume", "sampling"]
 collect_ignore = [] if "TEST_GPU" in os.environ else ["gpu"]  # tests/gpu/run.py sets the variable
 
 

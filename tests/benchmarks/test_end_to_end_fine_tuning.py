@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import re
 import runpy
-import sys
 from pathlib import Path
 
 import pytest
 import torch
-from torchrun import GPT2, output_of, start
+from forked_python import forked_python
+from torchrun import GPT2, output_of, start, start_command
 
 from benchmarks.end_to_end.fine_tuning import report
 from benchmarks.end_to_end.fine_tuning.study import ALONE, DEFAULT, FP16_HOOK, RESULTS, SETTING, runs
@@ -49,7 +49,17 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_only_the_usual
     Path("text.txt").write_text(" ".join(WORDS * 40))
     script = [str(EXAMPLE), "tiny", "text.txt", "--steps=10", "--length=8", "--learning-rate=0.01"]
     output = output_of(
-        start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
+        start(
+            "-m",
+            "relaxc",
+            "run",
+            "--spec=late_updates",
+            "--",
+            *forked_python("transformers.trainer", GPT2),
+            "-c",
+            LAUNCHER,
+            *script,
+        )
     )
     summary = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
     assert summary and output.count("relaxc: ") == 4 + len(summary) and "relaxc: attached" in output, output
@@ -75,7 +85,18 @@ def test_the_example_ends_at_the_first_evaluation_after_its_time_or_at_its_targe
     monkeypatch.chdir(tmp_path)
     save_tiny_model(tmp_path / "tiny")
     Path("text.txt").write_text(" ".join(WORDS * 40))
-    output = output_of(start("-c", LAUNCHER, str(EXAMPLE), "tiny", "text.txt", "--length=8", *options))
+    output = output_of(
+        start_command(
+            *forked_python("transformers.trainer", GPT2),
+            "-c",
+            LAUNCHER,
+            str(EXAMPLE),
+            "tiny",
+            "text.txt",
+            "--length=8",
+            *options,
+        )
+    )
     assert [step.number for step in steps_in(output.splitlines())][-1] == last, output
 
 

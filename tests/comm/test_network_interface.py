@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from forked_python import forked_python
 from waiting import HANG
 
 import relaxc
@@ -84,7 +85,7 @@ dist.init_process_group("gloo")
 @pytest.mark.slow
 @pytest.mark.parametrize("lacking", [0, 1], ids=["on the host of the store", "on the other host"])
 def test_a_host_that_lacks_relaxc_run_is_named_with_this_cause(hosts: Hosts, lacking: int) -> None:
-    script, rank = [sys.executable, "-c", STARTS], 1 - lacking
+    script, rank = [*forked_python(), "-c", STARTS], 1 - lacking
     hosts.spawn(lacking, script, env=hosts.rendezvous(lacking, hosts.free_port()))
     command = [sys.executable, "-m", "relaxc", "run", "--", *script]
     worker = hosts.spawn(rank, command, env=hosts.rendezvous(rank, hosts.free_port()), stderr=subprocess.PIPE)

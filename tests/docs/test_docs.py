@@ -24,6 +24,7 @@ from unittest.mock import patch
 import pytest
 from code_blocks import blocks, save, version
 from folders import ROOT
+from forked_python import search_path
 from pool import Pool
 from ports import free_port
 from waiting import HANG
@@ -46,9 +47,9 @@ WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name !=
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
 
 
-def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def run(command: str, folder: Path, is_forked: bool = True) -> subprocess.CompletedProcess[str]:
     environment = {
-        **os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        **os.environ, "PATH": search_path() if is_forked else f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": f"{folder}:{os.environ['PYTHONPATH']}",
         "PET_MASTER_PORT": str(free_port()),
     }  # fmt: skip
@@ -93,6 +94,7 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys: pytest.CaptureFixture[str]) -> None:
     fragments = []
@@ -104,7 +106,7 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
             (tmp_path / name).write_text(block.text)
             assert (status(["check", str(tmp_path / name)]), capsys.readouterr().err) == (0, "")
         elif block.language == "sh":
-            run(block.text, tmp_path)
+            run(block.text, tmp_path, is_forked=page != ROOT / "README.md")
         elif block.file is None and block.language in ("python", "diff"):
             fragments.append(version(block.text, "+") if block.language == "diff" else block.text)
     if fragments:

@@ -6,28 +6,22 @@ workers have learned from each other.
 
 from __future__ import annotations
 
-import os
 import re
 import runpy
-import signal
-import sys
-from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 from cases import some_of
 from folders import DDP_SCRIPTS, ROOT
+from forked_python import forked_python
 from pool import Pool
-from torchrun import start
-from waiting import HANG
+from torchrun import on_two_workers
 
 import relaxc
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 
 SCRIPT = DDP_SCRIPTS / "until_exchange.py"
-SERVER = SCRIPT.with_name("launch_server.py")
 LINES = re.findall(
     r"^\| `(compress=[^`]*)` \| `relax ", (ROOT / "docs/reference/language.md").read_text(), re.MULTILINE
 )
@@ -43,8 +37,8 @@ def test_the_table_has_all_its_lines() -> None:
 # --- relaxc run
 
 
-def check_command(spec: str, command: list[str | Path], capfd: pytest.CaptureFixture[str]) -> None:
-    code = status(["run", "--spec", spec, "--", sys.executable, *map(str, command)])
+def check_command(spec: str, command: list[str], capfd: pytest.CaptureFixture[str]) -> None:
+    code = status(["run", "--spec", spec, "--", *command])
     output = "".join(capfd.readouterr())
     assert code == 0 and output.count("has learned from the other workers") == 2, output
     # Without the spec, DDP would train the script just as well.
@@ -52,28 +46,15 @@ def check_command(spec: str, command: list[str | Path], capfd: pytest.CaptureFix
 
 
 def test_an_asynchronous_line_trains_under_torchrun(capfd: pytest.CaptureFixture[str]) -> None:
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", SCRIPT]
+    torchrun = [*forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPT)]
     check_command("compress=8bit, topology=ring, delay=async", torchrun, capfd)
 
 
-@pytest.fixture(scope="module")
-def launch_server() -> Iterator[Path]:
-    """The socket of a process that forks workers."""
-    with TemporaryDirectory() as folder:
-        address = Path(folder, "socket")
-        with start("-m", "relaxc", "run", "--", sys.executable, str(SERVER), "serve", str(address)) as server:
-            try:
-                assert "listening\n" in iter(server.stdout.readline, "")
-                yield address
-            finally:
-                os.killpg(server.pid, signal.SIGTERM)
-                server.wait(HANG)
-
-
 @pytest.mark.slow
+@pytest.mark.every_case
 @pytest.mark.parametrize("spec", SPECS)
-def test_a_spec_trains_by_the_command(spec: str, launch_server: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    check_command(spec, [SERVER, "run", launch_server, SCRIPT], capfd)
+def test_a_spec_trains_by_the_command(spec: str, capfd: pytest.CaptureFixture[str]) -> None:
+    check_command(spec, on_two_workers(SCRIPT), capfd)
 
 
 # --- in the script

@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -15,9 +14,10 @@ from pathlib import Path
 import pytest
 from code_blocks import blocks
 from folders import ROOT
+from forked_python import forked_python, search_path
 from launches import skip_without_hosts
 from ports import free_port
-from torchrun import start, torchrun
+from torchrun import start_command, torchrun
 from waiting import HANG
 
 from relaxc.elastic.store import serve
@@ -43,8 +43,7 @@ def printed_commands(name: str) -> str:
 
 def run_in_shell(commands: str) -> str:
     """Run the commands in a folder that has the files of the repository's root that they need. Return their output."""
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "PET_MASTER_PORT": str(free_port())}
+    environment = {**os.environ, "PATH": search_path(), "PET_MASTER_PORT": str(free_port())}
     # Unlike tmp_path, this folder doesn't stay. It may hold a fine-tuned model of 300 MB.
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
         for name in ("examples", "CHANGELOG.md"):
@@ -91,6 +90,7 @@ def test_an_example_prints_a_command_that_runs_it(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_an_example_trains_with_its_printed_commands(name: str) -> None:
     if name == "fine_tune":
@@ -130,10 +130,10 @@ def test_torchrun_brings_back_a_sharded_replica(monkeypatch: pytest.MonkeyPatch)
     store = serve(0)
     monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
     command = [
-        "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--max-restarts", "1",
+        *forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--max-restarts", "1",
         str(EXAMPLES / "fsdp2_membership.py"), "--steps", "1000000",
     ]  # fmt: skip
-    with start(*command) as healthy, start(*command) as faulty:
+    with start_command(*command) as healthy, start_command(*command) as faulty:
         try:
             attached_shards(healthy)
             pid, before = attached_shards(faulty)[1]

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from forked_python import forked_python
 from waiting import HANG
 
 import relaxc
@@ -72,7 +73,7 @@ for port, layout in enumerate(layouts, 29600):
 def test_a_host_sends_the_bytes_of_one_worker() -> None:
     for spec in SPECS:
         relaxc.compile(spec)  # fill the cache before the hosts start
-    command = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--", sys.executable, "-c", HOST]
+    command = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--", *forked_python(), "-c", HOST]
     done = subprocess.run(
         [*command, json.dumps([SPECS, LAYOUTS])], capture_output=True, text=True, timeout=3 * HANG, check=False
     )

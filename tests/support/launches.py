@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 from folders import FSDP_SCRIPTS
-from torchrun import output_of, start
+from forked_python import forked_python
+from torchrun import output_of, start_command
 
 from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
@@ -34,14 +35,14 @@ def launch(
     options: str | None, imports: str, script: Path, cases: Sequence[str], network: str = "", folder: Path | None = None
 ) -> dict[str, Any]:
     """Run the cases under `relaxc run` with these `options`, or without relaxc, and return `results_in` the output."""
-    command = [str(LAUNCH), imports, str(script), *cases]
+    command = [*forked_python(*imports.split(",")), str(LAUNCH), imports, str(script), *cases]
     if options is not None:
-        command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
+        command = [sys.executable, "-m", "relaxc", "run", *options.split(), "--", *command]
     if network:
         skip_without_hosts()
-        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", sys.executable, *command]
+        command = [sys.executable, "-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", *command]
     with TemporaryDirectory() as temporary, chdir(folder or temporary):
-        return results_in(output_of(start(*command)))
+        return results_in(output_of(start_command(*command)))
 
 
 def results_in(output: str) -> dict[str, Any]:

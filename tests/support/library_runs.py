@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import chdir
 from pathlib import Path
@@ -12,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 from folders import DDP_SCRIPTS
-from torchrun import output_of, start
+from torchrun import on_two_workers, output_of, start
 
 NOISE = 0.01
 """The relative difference of the held-out loss that local steps or a resume from rank 0's state may cause."""
@@ -23,7 +22,7 @@ def train_and_resume(library: str, spec: str | None, folder: Path, imports: Sequ
 
     Return its output.
     """
-    command = [sys.executable, str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / "libraries.py"), *imports]
+    command = on_two_workers(DDP_SCRIPTS / "libraries.py", *imports)
     with chdir(folder), patch.dict(os.environ, LIBRARY=library):
         output = output_of(start("-m", "relaxc", "run", *(["--spec", spec] if spec else []), "--", *command))
     losses, of_rank_1 = (json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2))

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from folders import DDP_SCRIPTS
+from forked_python import forked_python
 from pool import FORK_SERVER
 from ports import free_port
 from waiting import HANG
@@ -20,11 +22,21 @@ from waiting import HANG
 GPT2 = "transformers.models.gpt2.modeling_gpt2"
 
 
-def start(*command: str) -> subprocess.Popen[str]:
-    """Start Python with the arguments `command`. Its output is one text."""
+def on_two_workers(script: Path | str, *imports: str) -> list[str]:
+    """Return a command that starts the script as torchrun does, on forked workers that have the modules `imports`."""
+    return [*forked_python(*imports), str(DDP_SCRIPTS / "launch.py"), str(script), *imports]
+
+
+def start(*arguments: str) -> subprocess.Popen[str]:
+    """Start a new Python with the arguments. Its output is one text."""
+    return start_command(sys.executable, *arguments)
+
+
+def start_command(*command: str) -> subprocess.Popen[str]:
+    """Start the command in a new session. Its output is one text."""
     environment = {**os.environ, "HF_HUB_OFFLINE": "1"}
     return subprocess.Popen(
-        [sys.executable, *command], env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         start_new_session=True,
     )  # fmt: skip
 

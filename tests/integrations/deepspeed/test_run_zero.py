@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from folders import DEEPSPEED_SCRIPTS
+from forked_python import forked_python
 from launches import RULE, results_in
 from ports import free_port
 from torchrun import output_of, start
@@ -342,7 +343,7 @@ def test_a_launcher_on_each_host_starts_a_replica(launcher: str, tmp_path: Path,
         monkeypatch.setenv("RELAXC_HOST", str(host))
         command = [word.format(host=host, port=port, scripts=DEEPSPEED_SCRIPTS) for word in LAUNCHERS[launcher].split()]
         with with_deepspeed():
-            hosts.append(start("-m", "relaxc", "run", "--shards", "host", "--", sys.executable, "-m", *command))
+            hosts.append(start("-m", "relaxc", "run", "--shards", "host", "--", *forked_python(), "-m", *command))
     with ThreadPoolExecutor() as pool:
         output = "".join(pool.map(output_of, hosts))
     found = results_in(output)

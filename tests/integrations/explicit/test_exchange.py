@@ -16,12 +16,13 @@ import pytest
 import torch
 import torch.distributed as dist
 from explicit_ways import compare_ways
+from forked_python import forked_python
 from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
-from torchrun import output_of, start
+from torchrun import output_of, start_command
 
 import relaxc
 from relaxc.cli.main import status
@@ -197,7 +198,11 @@ def test_a_script_makes_it_early_and_ends_without_a_wait_and_nothing_is_patched(
     monkeypatch.chdir(tmp_path)
     Path("script.py").write_text(SCRIPT)
     assert status(["compile", SPEC, "-o", "plan"]) == 0
-    output = output_of(start("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "script.py"))
+    output = output_of(
+        start_command(
+            *forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "script.py"
+        )
+    )
     assert output.count("mean 0.5") == 2 and "of DDP's bytes" in output and "Traceback" not in output, output
 
 

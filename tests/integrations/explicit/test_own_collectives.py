@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from folders import DDP_SCRIPTS, EXPLICIT_SCRIPTS
-from torchrun import output_of, start
+from folders import EXPLICIT_SCRIPTS
+from forked_python import forked_python
+from torchrun import on_two_workers, output_of, start
 from waiting import HANG
 
 import relaxc
@@ -23,7 +24,7 @@ def test_a_sharded_optimizer_fsdp1_and_lightning_on_two_hosts(tmp_path: Path) ->
     pytest.importorskip("lightning")
     relaxc.compile("compress=3bit")  # fill the cache before the hosts start
     hosts = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--"]
-    command = [*hosts, str(Path(sys.executable).with_name("torchrun")), "--nproc-per-node", "2", str(SCRIPT)]
+    command = [*hosts, *forked_python(), "-m", "torch.distributed.run", "--nproc-per-node", "2", str(SCRIPT)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=3 * HANG, check=False)
     if "can't emulate hosts" in done.stderr:
         pytest.skip(done.stderr)
@@ -55,7 +56,6 @@ print(f"mean {model.module.weight.grad.mean():.1f}", flush=True)
 @pytest.mark.slow
 def test_the_hook_trains_under_relaxc_run(tmp_path: Path) -> None:
     (script := tmp_path / "with_hook.py").write_text(WITH_HOOK)
-    launcher = DDP_SCRIPTS / "launch.py"
-    output = output_of(start("-m", "relaxc", "run", "--", sys.executable, str(launcher), str(script)))
+    output = output_of(start("-m", "relaxc", "run", "--", *on_two_workers(script)))
     print(output)
     assert output.count("mean 0.5") == 2 and "attached four_bits" in output and "no effect" not in output

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
-import sys
 from contextlib import chdir
 from pathlib import Path
 from unittest.mock import patch
@@ -14,7 +13,7 @@ import pytest
 from cases import round_robin
 from folders import DDP_SCRIPTS
 from library_runs import train_and_resume
-from torchrun import GPT2, output_of, start
+from torchrun import GPT2, on_two_workers, output_of, start
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +32,7 @@ def test_a_library_trains_evaluates_saves_and_resumes(library: str, spec: str | 
 
 def test_one_worker_resumes_what_two_have_saved(tmp_path: Path) -> None:
     def run(workers: int) -> str:
-        command = [sys.executable, str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / "streams.py")]
+        command = on_two_workers(DDP_SCRIPTS / "streams.py")
         with chdir(tmp_path), patch.dict(os.environ, WORKERS=str(workers)):
             return output_of(start("-m", "relaxc", "run", "--spec", "late_updates", "--", *command))
 

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 from folders import DDP_SCRIPTS, DEEPSPEED_SCRIPTS, FSDP_SCRIPTS
+from forked_python import forked_python
 from invented_efficiencies import invent
 from launches import launch as run_sharded
 from ports import free_port
 from sample_plans import profile_of
-from torchrun import start
+from torchrun import on_two_workers, start
 from waiting import HANG, until
 from zero_runs import with_deepspeed
 
@@ -22,7 +23,6 @@ from relaxc.cli.main import status
 from relaxc.predict.script_profile import ScriptProfile
 
 SCRIPT = str(DDP_SCRIPTS / "to_predict.py")
-LAUNCH = str(DDP_SCRIPTS / "launch.py")
 PREDICT = ["predict", "--network", "1Mbps, 1ms", "--hosts", "2"]
 
 
@@ -32,23 +32,24 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def predict(*command: str, habits: str = "", options: tuple[str, ...] = (), code: int = 0) -> str:
-    """Predict Python with the arguments `command`, check that it has ended without a trace, and return the output."""
-    process = start("-m", "relaxc", *PREDICT, *options, "--", f"HABITS={habits}", sys.executable, *command)
+    """Predict the command, check that it has ended without a trace, and return the output."""
+    process = start("-m", "relaxc", *PREDICT, *options, "--", f"HABITS={habits}", *command)
     output, _ = process.communicate(timeout=HANG)
     print(output)
     assert process.returncode == code and "Traceback" not in output and "no effect so far" not in output
     assert not Path("saved").exists(), "a handler of the script has run"
-    assert not [file for file in Path().glob("*.pid") if Path("/proc", file.stem).exists()]
+    if command[0] == sys.executable:  # `relaxc predict` can't wait for the end of a fork, which is no descendant.
+        assert not [file for file in Path().glob("*.pid") if Path("/proc", file.stem).exists()]
     return " ".join(output.split())
 
 
 def with_two_processes(habits: str, code: int = 0) -> str:
-    return predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, code=code)
+    return predict(*on_two_workers(SCRIPT), habits=habits, code=code)
 
 
 def with_zero(habits: str, code: int = 0) -> str:
     with with_deepspeed():
-        return predict(LAUNCH, str(DEEPSPEED_SCRIPTS / "to_predict.py"), "shims", habits=habits, code=code)
+        return predict(*on_two_workers(DEEPSPEED_SCRIPTS / "to_predict.py", "shims"), habits=habits, code=code)
 
 
 def commands_of(output: str) -> list[str]:
@@ -66,7 +67,7 @@ def step_of_torch(output: str) -> float:
 
 @pytest.mark.slow
 def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> None:
-    output = predict(SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
+    output = predict(sys.executable, SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
     assert re.search(r"step 6 2 hosts would ", output)
     assert "This holds only if the script uses DDP" in output and "start two processes" in output
     assert "20,000 trained parameters, 1 process on cpu" in output and "exchanges the gradients" not in output
@@ -114,7 +115,9 @@ def test_shards_for_a_script_that_does_not_shard_get_a_note(
 
 @pytest.mark.slow
 def test_torchrun_ends_without_a_word() -> None:
-    output = predict("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}", SCRIPT)
+    output = predict(
+        sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}", SCRIPT
+    )
     assert "2 processes on cpu" in output and "Assumed: 1 Mbit/s, 1 ms, 2 per host" in output
     assert "SIG" not in output and "This holds only" not in output
 
@@ -131,7 +134,7 @@ def test_each_exchange_of_ddp_counts(habits: str, exchanges: str) -> None:
 @pytest.mark.slow
 def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains() -> None:
     habits, slow_link = "fsdp accumulate two_optimizers", ("--network", "1kbps")  # Local steps pay on any machine.
-    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=slow_link)
+    output = predict(*on_two_workers(SCRIPT), habits=habits, options=slow_link)
     assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
     default, local = commands_of(output)
     assert default == "--shards host" and local.startswith("--shards host --spec late_")
@@ -149,12 +152,12 @@ def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("habits", ["own_optimizer", "scripted"])
 def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: str) -> None:
-    assert commands_of(predict(SCRIPT, habits=habits)) == [""]
+    assert commands_of(predict(*forked_python(), SCRIPT, habits=habits)) == [""]
 
 
 @pytest.mark.slow
 def test_no_named_spec_is_offered_for_a_model_of_replicate() -> None:
-    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits="replicate", options=("--network", "1kbps"))
+    output = predict(*on_two_workers(SCRIPT), habits="replicate", options=("--network", "1kbps"))
     assert commands_of(output) == [""] and "late_" not in output
 
 
@@ -162,7 +165,7 @@ def test_no_named_spec_is_offered_for_a_model_of_replicate() -> None:
 @pytest.mark.parametrize("habits", ["in_16_bits", "in_16_bits fsdp", "builtin_hook"])
 def test_gradients_that_torch_sends_in_16_bits_count_so(habits: str) -> None:
     """At 1 kbit/s, gradients in 32 bits would take at least 320 s, and the measured step hardly matters."""
-    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=("--network", "1kbps"))
+    output = predict(*on_two_workers(SCRIPT), habits=habits, options=("--network", "1kbps"))
     assert step_of_torch(output) < 300
 
 
@@ -200,7 +203,7 @@ def test_a_script_that_a_run_would_not_speed_up_gets_no_figures(habits: str, rea
 
 @pytest.mark.slow
 def test_the_options_describe_larger_machines() -> None:
-    output = predict(SCRIPT, options=("--network", "1Mbps, per_machine=8", "--hosts", "3"))
+    output = predict(*forked_python(), SCRIPT, options=("--network", "1Mbps, per_machine=8", "--hosts", "3"))
     assert "3 hosts would" in output and "1 Mbit/s, 50 us, 8 per host" in output
 
 
@@ -211,7 +214,7 @@ def test_frameworks_are_measured(name: str, processes: str) -> None:
         (DDP_SCRIPTS / f"{name}.py").read_text().replace('ddp_backend="gloo", ', "").replace("(True, 4)", "(True, 50)")
     )
     Path("train.py").write_text(text.replace("max_steps=7", "max_steps=50"))
-    output = predict("train.py")
+    output = predict(sys.executable, "train.py")
     assert f"161 trained parameters, {processes} on cpu. Assumed" in output
 
 

@@ -19,16 +19,17 @@ import torch
 from cases import some_of
 from families import FAMILIES
 from folders import DDP_SCRIPTS
+from forked_python import forked_python
 from pool import Pool
 from ports import free_port
-from torchrun import output_of, start, torchrun
+from torchrun import on_two_workers, output_of, start, start_command, torchrun
 from waiting import HANG
 
 import relaxc
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
 
-IMPORTS = {"gpt": ["torch.export._trace"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
+IMPORTS = {"gpt": [], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
 STEPS = 7
 DILOCO = "relax with diloco { period = 2 }"
 FROM_FX = "the buckets follow the FX graph of the model"
@@ -41,12 +42,12 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def relaxc_run(spec: str, *command: str | Path) -> str:
-    """Run Python with the arguments `command`, and return what all processes printed."""
-    return output_of(start("-m", "relaxc", "run", "--spec", spec, "--", sys.executable, *map(str, command)))
+    """Run the command with the spec, and return what all processes printed."""
+    return output_of(start("-m", "relaxc", "run", "--spec", spec, "--", *map(str, command)))
 
 
 def forked(spec: str, script: Path) -> str:
-    return relaxc_run(spec, DDP_SCRIPTS / "launch.py", script, *IMPORTS.get(script.stem, ()))
+    return relaxc_run(spec, *on_two_workers(script, *IMPORTS.get(script.stem, ())))
 
 
 def losses(output: str) -> list[float]:
@@ -75,7 +76,7 @@ def test_allreduce_gives_the_losses_of_ddp(name: str) -> None:
 @pytest.mark.slow
 def test_the_schedules_of_gpt2_llama_and_resnet_come_from_fx_graphs() -> None:
     models = [f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama", "resnet")]
-    output = relaxc_run("allreduce", DDP_SCRIPTS / "launch.py", DDP_SCRIPTS / "three_models.py", *models)
+    output = relaxc_run("allreduce", *on_two_workers(DDP_SCRIPTS / "three_models.py", *models))
     trained = re.findall(r"^trained (\d+) weights", output, re.MULTILINE)
     assert len(trained) == 3 and re.findall(rf"{FROM_FX}, which reads (\d+) weights", output) == trained, output
 
@@ -93,7 +94,7 @@ def test_the_schedules_of_gpt2_llama_and_resnet_come_from_fx_graphs() -> None:
 def test_each_launcher_reaches_its_workers(name: str, launcher: str) -> None:
     Path("spawn.py").write_text(SPAWN)
     words = launcher.replace("PORT", str(free_port())).split()
-    check_against_ddp(name, relaxc_run("allreduce", *words, DDP_SCRIPTS / f"{name}.py"))
+    check_against_ddp(name, relaxc_run("allreduce", sys.executable, *words, DDP_SCRIPTS / f"{name}.py"))
 
 
 SPAWN = """
@@ -121,14 +122,15 @@ def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
 @pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "local", "diloco", "gossip", "asynchronous"])
 def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORKERS", "4")
     if family == "delayed":  # It needs a step after each pass outside of no_sync().
         monkeypatch.setenv("NO_SYNC", "1")
     options = ["--spec", FAMILIES[family], "--worker-per", "host" if family == "exact" else "auto"]
-    command = [sys.executable, DDP_SCRIPTS / "launch.py", DDP_SCRIPTS / "two_hosts.py", "torch.export._trace"]
-    output = output_of(start("-m", "relaxc", "run", *options, "--", *map(str, command)))
+    command = on_two_workers(DDP_SCRIPTS / "two_hosts.py")
+    output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
     ranks = [torch.load(f"rank{rank}.pt") for rank in range(4)]
     assert f"{FROM_FX}, which reads 8 weights" in output and losses(output)[-1] < losses(output)[0], output
     if family == "asynchronous":
@@ -190,8 +192,8 @@ print(inspect.getfullargspec(ddp).args, *sorted(vars(ddp)), sep="\\n")
 
 @pytest.mark.slow
 def test_the_class_of_ddp_keeps_its_signature_and_gets_only_one_new_name() -> None:
-    own = output_of(start("-c", DESCRIBE_DDP)).splitlines()
-    changed = relaxc_run("allreduce", "-c", DESCRIBE_DDP).split("relaxc: ")[0].splitlines()
+    own = output_of(start_command(*forked_python(), "-c", DESCRIBE_DDP)).splitlines()
+    changed = relaxc_run("allreduce", *forked_python(), "-c", DESCRIBE_DDP).split("relaxc: ")[0].splitlines()
     assert set(changed) ^ set(own) == {"relaxed"}
 
 
@@ -251,7 +253,7 @@ step(torch.nn.Linear(2, 2))
 
 @pytest.mark.slow
 def test_an_unsupported_script_is_named_at_its_first_step() -> None:
-    output = relaxc_run("allreduce", "-c", UNSUPPORTED)
+    output = relaxc_run("allreduce", sys.executable, "-c", UNSUPPORTED)
     names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand", "names a spec itself"]
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output
@@ -315,7 +317,7 @@ dist.barrier()
 def test_two_wrappers_that_accumulate_have_one_summary_of_their_exchanges() -> None:
     Path("train.py").write_text(TWO_WRAPPERS)
     options = ["--spec", "compress=8bit", "--report", "report.json"]
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
+    command = [*forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
     output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
     assert re.findall(r"relaxc: (\w+ 1 to \d+: [^,]*)", output) == [
         "exchanges 1 to 6: `relax gradients { compress = 8bit }`"
@@ -350,7 +352,7 @@ def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None
     """The second worker reads the store rarely, as on a busy machine. The first one waits until it has left."""
     patience = f"import relaxc.comm.failure as f; f.ANNOUNCE_TIMEOUT, f.POLL_INTERVAL = {2 * HANG}, 2"
     port, script = str(free_port()), patience + ENDS_LATE
-    first, second = (start("-c", script, rank, port, end) for rank in "01")
+    first, second = (start_command(*forked_python(), "-c", script, rank, port, end) for rank in "01")
     assert "Traceback" not in output_of(first)
     Path("ended").touch()
     output = output_of(second)

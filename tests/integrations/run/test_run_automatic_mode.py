@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from folders import DDP_SCRIPTS, ROOT
+from forked_python import forked_python
 from waiting import HANG
 
 from relaxc.build.compiler import find
@@ -21,7 +22,7 @@ from relaxc.build.runtime_library import build_runtime
 from relaxc.cli.main import status
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.optimized]  # The autotuner times the kernels.
 
 SWITCH, KEEPS = "the run switches to", "the run keeps"
 VALUE = re.compile(
@@ -43,7 +44,7 @@ def run_on_hosts(
     prefix: Sequence[str] = (),
 ) -> str:
     """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
-    python = [sys.executable, str(DDP_SCRIPTS / script[0]), *script[1:]]
+    python = [*forked_python(), str(DDP_SCRIPTS / script[0]), *script[1:]]
     command = [*prefix, sys.executable, "-m", "relaxc", "run", *options, "--", *python]
     with hosts_or_loopback(2, Link.parse(link)) as hosts:
         if hosts.link is None:

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
 import torch.distributed as dist
 from folders import DDP_SCRIPTS
-from torchrun import output_of, start, torchrun
+from forked_python import forked_python
+from torchrun import on_two_workers, output_of, start, start_command, torchrun
 
 
-def relaxc_run(script: str, imports: str, *options: str, is_patched: bool = True) -> str:
-    command = [str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / script), *imports.split()]
-    launcher = ["-m", "relaxc", "run", *options, "--", sys.executable] if is_patched else []
-    return output_of(start(*launcher, *command))
+def relaxc_run(command: list[str], *options: str) -> str:
+    return output_of(start("-m", "relaxc", "run", *options, "--", *command))
 
 
 @pytest.mark.slow
@@ -27,8 +25,8 @@ def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CXX", raising=False)
     monkeypatch.setenv("RELAXC_CACHE", str(cache := tmp_path / "cache"))
-    imports = "torch._dynamo torch.distributed.fsdp torch.distributed.checkpoint"
-    output, of_torch = (relaxc_run("on_fast_link.py", imports, is_patched=each) for each in (True, False))
+    command = on_two_workers(DDP_SCRIPTS / "on_fast_link.py")
+    output, of_torch = relaxc_run(command), output_of(start_command(*command))
     found, wanted = (re.findall(r"^case .*", each, re.MULTILINE) for each in (output, of_torch))
     assert found == wanted and len(found) == 5, output
     assert "case checkpoint: rank 0 writes 50%" in found
@@ -43,8 +41,7 @@ def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
     monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(DDP_SCRIPTS / "short.py")]
-    options = ["--report", str(file := tmp_path / "report.json")]
-    output = output_of(start("-m", "relaxc", "run", *options, "--", sys.executable, *launcher))
+    output = relaxc_run([*forked_python(), *launcher], "--report", str(file := tmp_path / "report.json"))
     assert re.search(r"relaxc: steps 1 to 6: torch's DDP, .* per step, of which \d+% was waiting\n", output), output
     report = json.loads(file.read_text())
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
@@ -61,6 +58,6 @@ def test_trainer_and_lightning_follow_a_link_that_falls_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    output = relaxc_run("changing_link.py", "transformers.trainer lightning")
+    output = relaxc_run(on_two_workers(DDP_SCRIPTS / "changing_link.py", "transformers.trainer", "lightning"))
     for library in ("trainer", "lightning"):
         assert f"with_{library}: allreduce four_bits allreduce\n" in output, output

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from forked_python import forked_python
 from waiting import HANG
 from worker_processes import exists
 
@@ -46,7 +47,7 @@ def run(command: list[str]) -> subprocess.CompletedProcess[str]:
 def test_torchrun_starts_a_job_across_the_hosts(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(TRAIN)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=1", str(script)]
+    torchrun = [*forked_python(), "-m", "torch.distributed.run", "--nproc-per-node=1", str(script)]
     done = run(hosts("--", *torchrun))
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == ["rank 0 of 2: 1", "rank 1 of 2: 1"]
