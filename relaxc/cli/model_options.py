@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from relaxc.base.user_code import describe, import_object
-from relaxc.cli import spec_commands
 from relaxc.errors import BuildError, ModelError, UsageError
 
 if TYPE_CHECKING:
@@ -99,20 +97,6 @@ def console() -> Console:
     from rich.console import Console
 
     return Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else WIDE)
-
-
-def write(*files: tuple[Path, str]) -> None:
-    """Write each text to its path. Raises UsageError if this fails; all paths are checked before any is written."""
-    for path, _ in files:
-        if path.is_dir():
-            raise UsageError(f"can't write {str(path)!r}: it is a folder")
-        if not path.parent.is_dir():
-            raise UsageError(f"can't write {str(path)!r}: there is no folder {str(path.parent)!r}")
-    for path, text in files:
-        try:
-            path.write_text(text, encoding="utf-8")
-        except OSError as error:
-            raise spec_commands.unwritable(path, error) from error
 
 
 def notes(profile: Profile) -> list[str]:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
-from relaxc.cli import model_options
+from relaxc.cli import model_options, spec_commands
 from relaxc.cli.explain import describe_transport
 from relaxc.compiler import pipeline
+from relaxc.errors import UsageError
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.transport import OFFLOADED
 from relaxc.predict.measured_specs import name_of
@@ -56,7 +57,7 @@ def explain_iteration(
             model_options.notes(profile),
         )
         files.append((html, page(content)))
-    model_options.write(*files)
+    _write(*files)
     table = Table.grid(padding=(0, 2))
     out = model_options.console()
     for row in summary(timeline):
@@ -68,6 +69,20 @@ def explain_iteration(
         print(f"{html}: written")
     if trace is not None:
         print(f"{trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
+
+
+def _write(*files: tuple[Path, str]) -> None:
+    """Write each text to its path. Raises UsageError if this fails; all paths are checked before any is written."""
+    for path, _ in files:
+        if path.is_dir():
+            raise UsageError(f"can't write {str(path)!r}: it is a folder")
+        if not path.parent.is_dir():
+            raise UsageError(f"can't write {str(path)!r}: there is no folder {str(path.parent)!r}")
+    for path, text in files:
+        try:
+            path.write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise spec_commands.unwritable(path, error) from error
 
 
 def _transport(manifest: Manifest, target: Target) -> str:
