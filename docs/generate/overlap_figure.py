@@ -21,8 +21,10 @@ from relaxc.predict.simulator.timeline import Activity
 
 NETWORK = "1Gbps, 100us"
 BUCKET_COLOURS = ("#0b6bcb", "#00875f", "#c25400", "#7a5195")
+LATE = replace(MODEL, parameters=tuple(replace(p, ready=None) for p in MODEL.parameters))
+"""The predictor sends a gradient without a time at the end of the backward pass."""
 ROWS = {
-    "Without overlap, the exchange starts after the backward pass": ("allreduce", replace(MODEL, late_gradients=True)),
+    "Without overlap, the exchange starts after the backward pass": ("allreduce", LATE),
     "With overlap, each bucket is sent as soon as it is ready": ("allreduce", MODEL),
     "With overlap and 4 bits, little is left to wait for": ("relax gradients { compress = 4bit }", MODEL),
 }

@@ -12,9 +12,10 @@ from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import plan_summary, spec_commands
 from relaxc.cli.model_options import load_model
 from relaxc.compiler import driver, pipeline
-from relaxc.model.profile.profile import Profile, describe
 from relaxc.plan.manifest import decode
 from relaxc.plan.schedule.plan_schedule import unused_statements
+
+WITHOUT_SAMPLE = "without --sample, the buckets follow the order of registration until the run traces its first batch"
 
 
 def compile(
@@ -35,7 +36,7 @@ def compile(
     """
     source = spec_commands.read_spec(spec)
     targets = _targets(target, arch)
-    built, parameters, profile = driver.compile_plan(
+    compiled = driver.compile_plan(
         source,
         settings,
         spec_commands.plan_name(source),
@@ -44,6 +45,7 @@ def compile(
         targets=targets,
         warn=spec_commands.show,
     )
+    built, parameters, trace = compiled
     folder = output or Path("build") / spec_commands.name_of(source)
     driver.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")
@@ -54,7 +56,7 @@ def compile(
     schedule = plan_summary.example_schedule(manifest, parameters, checked.workers or plan_summary.WORKERS)
     print("\n".join(plan_summary.describe_plan(manifest, schedule, has_model=parameters is not None)))
     if parameters is not None:
-        print("\n".join(_order_of_buckets(profile)))
+        print(WITHOUT_SAMPLE if trace is None else "\n".join(compiled.describe_trace()))
     if parameters is not None and schedule is not None:
         print("\n".join(plan_summary.describe_buckets(schedule)))
     if verbose and targets is not None:
@@ -68,17 +70,9 @@ def _sample(option: str | None) -> Any:
     """The input in --sample, if it is given. Raises ModelError (RX042x)."""
     if option is None:
         return None
-    from relaxc.model.profile.measure import parse_sample
+    from relaxc.model.trace.sample import parse_sample
 
     return parse_sample(option)
-
-
-def _order_of_buckets(profile: Profile | None) -> Iterator[str]:
-    """Say where the order of the buckets comes from."""
-    if profile is None:
-        yield "without --sample, the buckets follow the order of registration until the run traces its first batch"
-    else:
-        yield from describe(profile)
 
 
 def _targets(target: str | None, arch: str | None) -> Targets | None:

@@ -24,6 +24,7 @@ def explain(
     settings: dict[str, str],
     model: str | None,
     sample: str | None,
+    computation: float | None,
     network: str | None,
     workers: Sequence[int],
     shards: int,
@@ -42,14 +43,15 @@ def explain(
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
     counts = [model_options.count_replicas(count, shards) for count in workers] or pipeline.counts_of(program.spec)
-    if all(option is None for option in (network, html, trace)) and (model is not None or sample is None):
+    if all(option is None for option in (computation, network, html, trace)) and (model is not None or sample is None):
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
         spec_commands.show(errors if counted is None else counted.warnings)
         _print_program(program, counts, None if model is None else _read_model(model, sample))
         return 0
-    if model is None or sample is None or network is None or not counts:
-        raise UsageError('a prediction takes --model, --sample, --network "1Gbps, 200us" and --workers')
+    if model is None or network is None or not counts:
+        raise UsageError('a prediction takes --model, --computation, --network "1Gbps, 200us" and --workers')
+    seconds = model_options.check_computation(computation)
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
@@ -57,10 +59,10 @@ def explain(
     from relaxc.predict.network_text import parse_network
     from relaxc.predict.ranking import Target
 
-    link = parse_network(network)  # mistakes are reported before the model is measured
+    link = parse_network(network)  # mistakes are reported before the model is loaded
     clusters = [model_options.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
-    profile = model_options.profile_of(model, sample, shards)
+    profile = model_options.profile_of(model, sample, seconds, shards)
     _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
@@ -71,16 +73,10 @@ def explain(
 
 
 def _read_model(option: str, sample: str | None) -> _Model:
-    """Load the model of --model, and trace it if there is a sample. Raises ModelError (RX04)."""
-    from relaxc.cli.model_options import load_model
-    from relaxc.model.parameters import read_parameters
-    from relaxc.model.profile.measure import parse_sample
-    from relaxc.plan.manifest import ModelTrace
-    from relaxc.worker.setup.scheduling import trace_sample
+    from relaxc.cli.model_options import read_model
 
-    model = load_model(option)
-    trace = ModelTrace(failure="there is no --sample") if sample is None else trace_sample(model, parse_sample(sample))
-    return _Model(read_parameters(model, needs_data=False, trace=trace).parameters, trace.failure)
+    parameters, trace = read_model(option, sample)
+    return _Model(parameters, trace.failure)
 
 
 def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
 from relaxc.base.user_code import describe, import_object
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
     from torch import nn
 
     from relaxc.model.profile.profile import Profile
+    from relaxc.plan.manifest import ModelTrace
+    from relaxc.plan.parameters import Parameter
     from relaxc.predict.network import Network
 
 WIDE = 160
@@ -48,12 +52,38 @@ def load_model(option: str) -> nn.Module:
     return model
 
 
-def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
-    """Load the model of `--model`, and profile it on `--sample`. Raises UsageError, ModelError (RX04)."""
-    from relaxc.model.profile.measure import parse_sample, profile_model
-    from relaxc.model.profile.profile import with_shards
+def read_model(model: str, sample: str | None) -> tuple[Sequence[Parameter], ModelTrace]:
+    """Return the parameters of `--model`, and its trace on `--sample`. Raises UsageError, ModelError (RX04)."""
+    module = load_model(model)  # reports a missing torch, which the next imports need
+    from relaxc.model.parameters import read_parameters
+    from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
+    from relaxc.plan.manifest import ModelTrace
 
-    return with_shards(profile_model(load_model(model), parse_sample(sample)), shards)
+    if sample is None:
+        trace = ModelTrace(failure="there is no --sample")
+    else:
+        trace = trace_in_training_mode(module, parse_sample(sample))
+    return read_parameters(module, needs_data=False, trace=trace).parameters, trace
+
+
+def check_computation(computation: float | None) -> float:
+    """Return the seconds of `--computation`. Raises UsageError if they are missing or invalid."""
+    if computation is None:
+        raise UsageError(
+            "a prediction for --model needs the time of a step: give it with --computation SECONDS, or measure your "
+            "script with `relaxc predict -- COMMAND`"
+        )
+    if not 0 < computation < inf:
+        raise UsageError("--computation takes seconds above 0")
+    return computation
+
+
+def profile_of(model: str, sample: str | None, seconds: float, shards: int) -> Profile:
+    """Return the profile of `--model` if a step takes `seconds` on one GPU. Raises UsageError, ModelError (RX04)."""
+    from relaxc.model.profile.profile import estimated_profile, with_shards
+
+    parameters, trace = read_model(model, sample)
+    return with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)
 
 
 def count_replicas(workers: int, shards: int) -> int:
@@ -101,13 +131,5 @@ def console() -> Console:
 
 def notes(profile: Profile) -> list[str]:
     """Return the reasons why the predicted times may be wrong."""
-    reasons = []
-    if profile.estimated:
-        reasons.append(
-            "times of the model are estimates from its operations and bytes, not measured: they assume a CPU"
-        )
-    if profile.trace_failure:
-        reasons.append(f"the weights are taken in the order of registration, since {profile.trace_failure}")
-    if profile.late_gradients:
-        reasons.append("the model is compiled as a whole, so gradients come at the end of backward: nothing overlaps")
-    return reasons
+    failure = profile.trace_failure
+    return [f"the weights are taken in the order of registration, since {failure}"] if failure else []

@@ -5,13 +5,13 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from math import inf, prod
+from math import prod
 
 from relaxc.cli import model_options
 from relaxc.cli.measure_script import measure_script
 from relaxc.cli.ranking_report import RankingReport
 from relaxc.errors import UsageError
-from relaxc.model.profile.profile import Profile, estimated_profile, with_shards
+from relaxc.model.profile.profile import Profile, with_shards
 from relaxc.predict.network import BITS, LinearCost, Network
 from relaxc.predict.network_text import describe_network, parse_measures, parse_network
 from relaxc.predict.ranking import Target, rank
@@ -74,13 +74,13 @@ def predict(
 
     Raises:
         UsageError: The options are incomplete, or contradict each other.
-        ModelError: (RX04) The network or the cluster is wrong, or the script or the model can't be measured.
+        ModelError: (RX04) The network or the cluster is wrong, the script can't be measured, or the model fails.
     """
     _check_order(command, network, hosts or workers)
     _check_source(command, model, sample, computation)
     cluster = _read_cluster(network, hosts, workers, offload)
     if model is not None:
-        _report_for_model(model, sample, computation, cluster, shards).print()
+        _report_for_model(model, sample, model_options.check_computation(computation), cluster, shards).print()
         return 0
     return _predict_script(command, variables, cluster, shards)
 
@@ -106,10 +106,6 @@ def _check_source(command: list[str], model: str | None, sample: str | None, com
             raise UsageError("give a script's command after --, such as `-- torchrun train.py`, or give --model")
     elif command:
         raise UsageError(f"give either --model or a script's command, not both. The command is `{shlex.join(command)}`")
-    elif (sample is None) == (computation is None):
-        raise UsageError("--model needs either --sample or --computation")
-    elif computation is not None and not 0 < computation < inf:
-        raise UsageError("--computation takes seconds above 0")
 
 
 def _read_cluster(network: str | None, hosts: int | None, workers: int | None, offload: bool) -> _Cluster:
@@ -126,32 +122,20 @@ def _read_cluster(network: str | None, hosts: int | None, workers: int | None, o
 # --- a model
 
 
-def _report_for_model(
-    model: str, sample: str | None, computation: float | None, cluster: _Cluster, shards: str
-) -> RankingReport:
+def _report_for_model(model: str, sample: str | None, seconds: float, cluster: _Cluster, shards: str) -> RankingReport:
     if shards == "host" and cluster.per_machine is None:
         raise UsageError('--shards host needs the processes on a host, for example --network "1Gbps, per_machine=8"')
     shard_count = (cluster.per_machine or 1) if shards == "host" else int(shards or 1)
     per_host = cluster.per_machine or shard_count
     network, replicas = cluster.replicas(per_host, shard_count)  # Mistakes are reported before the model is loaded.
-    if sample is None:
-        profile, notes = _profile_on_a_gpu(model, computation or 0.0, shard_count), []
-    else:
-        profile = model_options.profile_of(model, sample, shard_count)
-        notes = [f"Note: {note}." for note in model_options.notes(profile)]
+    profile = model_options.profile_of(model, sample, seconds, shard_count)
+    notes = [f"Note: {note}." for note in model_options.notes(profile)]
     return RankingReport(
         rank(Target(profile, network, replicas)),
         run_options=[*cluster.run_options, *(["--shards", shards] if shard_count > 1 else [])],
         is_sharded=shard_count > 1,
         notes=[*notes, cluster.assumptions(per_host)],
     )
-
-
-def _profile_on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
-    from relaxc.model.parameters import read_parameters
-
-    parameters = read_parameters(model_options.load_model(model), needs_data=False).parameters
-    return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
 
 
 # --- a script

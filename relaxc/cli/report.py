@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
+from relaxc.base.units import format_seconds
 from relaxc.cli import model_options, spec_commands
 from relaxc.cli.explain import describe_transport
 from relaxc.compiler import pipeline
@@ -45,10 +46,9 @@ def explain_iteration(
         own = replace(own, step=timeline.iteration)
         ranking = rank(target)
         profile = target.profile
-        source = "estimated" if profile.estimated else "measured"
         content = PageContent(
             name,
-            [f"Predicted for {setting}. The model's times are {source} on {profile.device}."],
+            [f"Predicted for {setting}. A step computes for {format_seconds(profile.iteration)} on a GPU."],
             list(ratios_to_ddp(own, ranking)),
             advice_for(own, ranking),
             timeline,

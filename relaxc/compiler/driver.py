@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
     from relaxc.compiler.codegen.plan import PlanSources
     from relaxc.compiler.syntax.diagnostics import Diagnostic, Source
-    from relaxc.model.profile.profile import Profile
+
+LISTED = 5
+"""The most parameters that a line names."""
 
 
 class Compilation(NamedTuple):
@@ -47,7 +49,18 @@ class Compilation(NamedTuple):
 
     folder: Path
     parameters: Sequence[Parameter] | None
-    profile: Profile | None
+    trace: ModelTrace | None
+
+    def describe_trace(self) -> Iterator[str]:
+        """Yield lines that say which order the buckets follow, and which parameters get no gradient."""
+        if self.trace is None:
+            return
+        yield str(self.trace)
+        with_gradient = {name for name, use in self.trace.weights.items() if use.ready is not None}
+        without = [p.name for p in self.parameters or () if p.name not in with_gradient]
+        if without and not self.trace.failure:
+            more = f" and {len(without) - LISTED} more" if len(without) > LISTED else ""
+            yield f"without a gradient: {', '.join(without[:LISTED])}{more}"
 
 
 def compile_plan(
@@ -70,34 +83,16 @@ def compile_plan(
         checked = pipeline.with_worker_counts(checked, counts)
     if warn is not None:
         warn(checked.warnings)
-    parameters = profile = trace = None
+    parameters = trace = None
     if model is not None:
         from relaxc.model.parameters import read_parameters
+        from relaxc.model.trace.sample import trace_in_training_mode
 
-        parameters = read_parameters(model, needs_data=False).parameters
-    if sample is not None:
-        from relaxc.model.profile.profile import parameters_of, trace_of
-
-        profile = _measure(model, sample)
-        trace = trace_of(profile)
-        parameters = parameters_of(profile)  # with the roles of the trace
-    return Compilation(build(checked, settings, name, parameters, trace=trace, targets=targets), parameters, profile)
-
-
-def _measure(model: nn.Module | None, sample: Any) -> Profile:
-    """Trace and time the model. Raises ModelError (RX042x)."""
-    from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
-    from relaxc.model.profile.measure import profile_model
-
-    if model is None:
+        trace = None if sample is None else trace_in_training_mode(model, sample)
+        parameters = read_parameters(model, needs_data=False, trace=trace).parameters
+    elif sample is not None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
-    if uses_fsdp(model):
-        raise ModelError(
-            "RX0422",
-            "the model is sharded, so its times depend on several processes",
-            "compile before fully_shard",
-        )
-    return profile_model(model, sample)
+    return Compilation(build(checked, settings, name, parameters, trace=trace, targets=targets), parameters, trace)
 
 
 def build(

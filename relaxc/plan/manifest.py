@@ -460,13 +460,9 @@ class WeightUse(msgspec.Struct, frozen=True):
 
 
 class ModelTrace(msgspec.Struct, frozen=True):
-    """The weights that the FX graph of a model reads, and an estimate of the seconds of its forward pass.
-
-    If there is no graph, `failure` says why.
-    """
+    """The weights that the FX graph of a model reads. If there is no graph, `failure` says why."""
 
     weights: dict[str, WeightUse] = {}
-    seconds: float = 0.0
     failure: str = ""
     is_observed: bool = False
     """Whether the order comes from a backward pass of the training, and not from the FX graph."""

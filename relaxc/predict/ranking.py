@@ -184,7 +184,7 @@ def _workload(target: Target, ddp: Prediction) -> Workload:
         computing=profile.iteration,
         kernel_seconds=added_kernel_seconds(profile.device == "cuda" and network.offload is None, None),
         latency=network.cost(within_host=target.hosts == 1).fixed,
-        overlap=0.0 if profile.late_gradients else profile.backward,
+        overlap=profile.backward,
     )
     return workload.with_measured_wait(None, ddp.step - profile.iteration)
 

@@ -6,7 +6,6 @@ import re
 import shlex
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,7 +21,7 @@ from relaxc.compiler import pipeline
 from relaxc.integrations.ddp.wrapper import plan_of
 
 TEXT = "relax gradients { delay = 1 }"
-MODEL = ["--model", "m", "--sample", "s", "--workers", "4"]
+MODEL = ["--model", "m", "--computation", "0.1", "--workers", "4"]
 SIMULATION = ["--task", "quadratic", "--workers", "2", "--iterations", "2"]
 USES_OF_A_SPEC = [
     ["run", "--spec", "SPEC", "--", "true"],
@@ -38,8 +37,8 @@ USES_OF_A_SPEC = [
 
 
 @pytest.fixture(autouse=True)
-def in_a_folder_with_a_measured_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    profile = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
+def in_a_folder_with_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
     monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: profile)
     invent(monkeypatch)
     monkeypatch.chdir(tmp_path)

@@ -58,9 +58,9 @@ def test_with_a_model_the_buckets_follow_its_graph(capsys: pytest.CaptureFixture
     Path("reversed_model.py").write_text(MODEL)
     assert status(["compile", "four_bits", "--model", "reversed_model:Reversed", "--sample", "i64[4]"]) == 0
     out = capsys.readouterr().out
-    schedule = out[out.index("profile on") : out.index("embed it")].splitlines()
-    _profile, order, _header, *rows = schedule
-    assert len(schedule) <= 12 and "FX graph" in order and "for this model" in out
+    schedule = out[out.index("the buckets follow") : out.index("embed it")].splitlines()
+    order, _header, *rows = schedule
+    assert len(schedule) <= 11 and "FX graph" in order and "for this model" in out
     assert re.fullmatch(r"  1 to \d .* output, other +layers\.0\.weight and \d more", rows[0]), out
     assert "embedding" in rows[-1]
     sizes, sent = zip(*(map(float, re.findall(r"([\d.]+) MB", row)) for row in rows), strict=True)

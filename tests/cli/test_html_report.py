@@ -27,7 +27,7 @@ FAMILIES = {
 }
 FAST, SLOW, LONG = "100Gbps, 5us", "5Mbps, 100us", "10Gbps, 200ms"
 PROFILE = profile_of([50_000, 50_000], forward=0.02, backward=0.04)
-MODEL = ["--model", "mine:model", "--sample", "f32[8,16]"]
+MODEL = ["--model", "mine:model", "--computation", "0.06"]
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ Explain = Callable[..., Page]
 
 @pytest.fixture
 def explain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Explain:
-    """Writes the page of a spec. The model has fixed times, since measured times vary."""
+    """Writes the page of a spec."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(model_options, "profile_of", lambda *_: PROFILE)
     invent(monkeypatch, alone=(0.01,))

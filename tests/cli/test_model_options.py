@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from invented_efficiencies import invent
@@ -34,15 +32,11 @@ class Functional(nn.Module):
 
 def leaves():
     raise SystemExit(0)
-
-class Leaving(nn.Linear):
-    def forward(self, x):
-        raise SystemExit(3)
-
-def leaving():
-    return Leaving(16, 4)
 """
-ON = ["--model", "toy_to_predict:model", "--sample", "f32[8,16]"]
+SAMPLE = ["--sample", "f32[8,16]"]
+TIME = ["--computation", "0.001"]
+ON = ["--model", "toy_to_predict:model", *SAMPLE, *TIME]
+BOTH_WAYS = "give it with --computation SECONDS, or measure your script with `relaxc predict -- COMMAND`"
 NETWORK = ["--network", "1Gbps, 100us"]
 HTML = ["--html", "report.html"]
 
@@ -53,8 +47,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "s.relax").write_text("relax gradients { compress = quadratic }\n")
     monkeypatch.chdir(tmp_path)
     invent(monkeypatch)
-    ticks = SimpleNamespace(perf_counter=itertools.count(0, 1e-5).__next__)  # the choices depend on the measured times
-    monkeypatch.setattr("relaxc.model.profile.measure.time", ticks)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "toy_to_predict", raising=False)
     return tmp_path
@@ -79,13 +71,15 @@ def test_explain_of_a_spec_alone_predicts_nothing(folder: Path, capsys: pytest.C
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["explain", "s.relax", "--model", "toy_to_predict:model", *NETWORK], "takes --model, --sample"),
-        (["explain", "s.relax", *ON[2:], "--workers", "2"], "--network"),
+        (["explain", "s.relax", *ON[:2], *SAMPLE, *NETWORK, "--workers", "2"], BOTH_WAYS),
+        (["explain", "s.relax", *ON[:2], "--computation", "nan", *NETWORK, "--workers", "2"], "seconds above 0"),
+        (["explain", "s.relax", *ON], "--network"),
+        (["explain", "s.relax", *SAMPLE, "--workers", "2"], "--network"),
         (["explain", "s.relax", *ON, *NETWORK], "and --workers"),
-        (["explain", "s.relax", *HTML], "takes --model, --sample"),
+        (["explain", "s.relax", *HTML], "takes --model, --computation"),
         (["explain", "s.relax", *ON, *NETWORK, *HTML, "--workers", "2", "--workers", "4"], "give --workers only once"),
         (["predict", *NETWORK], "or give --model"),
-        (["predict", *ON, "--computation", "1", *NETWORK], "either --sample or --computation"),
+        (["predict", *ON[:2], *SAMPLE, *NETWORK, "--workers", "2"], BOTH_WAYS),
         (["predict", *ON[:2], "--computation", "0", *NETWORK, "--workers", "2"], "seconds above 0"),
         (["predict", *ON, *NETWORK, "--workers", "1"], "at least 2 replicas"),
     ],
@@ -108,12 +102,6 @@ def test_missing_options_are_named(
             1,
             "error[RX0420]: toy_to_predict:leaves failed: SystemExit",
         ),
-        (
-            ["compile", "s.relax", "--model", "toy_to_predict:leaving", "--sample", "f32[8,16]"],
-            1,
-            "error[RX0422]: the model failed on the sample: SystemExit",
-        ),
-        (["compile", "s.relax", "--model", "toy_to_predict:model", "--sample", "f32[0,16]"], 1, "has no element"),
         (["compile", "s.relax", "--target", "cuda", "--arch", ""], 1, "RX053"),
         *(
             (
@@ -175,7 +163,7 @@ def test_the_page_has_the_efficiency_of_the_spec(folder: Path, workers: str, wor
     assert words in (folder / "report.html").read_text()
 
 
-@pytest.mark.parametrize("more", [[], [*NETWORK, "--workers", "2"]])
+@pytest.mark.parametrize("more", [[], [*TIME, *NETWORK, "--workers", "2"]])
 def test_explain_shows_the_roles_of_the_graph(
     folder: Path, capsys: pytest.CaptureFixture[str], more: list[str]
 ) -> None:
@@ -250,19 +238,29 @@ def test_an_unsupported_number_of_workers_is_refused(folder: Path, capsys: pytes
     assert "hypercube doesn't work with 6 workers" in capsys.readouterr().err
 
 
-def test_predict_takes_the_seconds_of_a_step_in_place_of_a_sample(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_predict_takes_the_seconds_of_a_step(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert status("predict", *ON[:2], "--computation", "3", *NETWORK, "--workers", "4", "--shards", "2") == 0
     assert re.search(r"-> +hybrid sharding +1.000 +3 s", capsys.readouterr().out)
 
 
-@pytest.mark.parametrize("time", [["--computation", "3"], ON[2:]])
+@pytest.mark.parametrize("sample", [[], SAMPLE])
 def test_predict_takes_a_model_on_the_meta_device(
-    folder: Path, capsys: pytest.CaptureFixture[str], time: list[str]
+    folder: Path, capsys: pytest.CaptureFixture[str], sample: list[str]
 ) -> None:
-    assert status("predict", "--model", "toy_to_predict:on_meta", *time, *NETWORK, "--workers", "2") == 0
-    assert ("estimates" in capsys.readouterr().out) == ("--sample" in time)
+    model = ["--model", "toy_to_predict:on_meta", *sample, *TIME]
+    assert status("predict", *model, *NETWORK, "--workers", "2") == 0
+    assert ("order of registration" in " ".join(capsys.readouterr().out.split())) == (not sample)
+
+
+@pytest.mark.parametrize(
+    ("sample", "reason"), [([], "there is no --sample"), (["--sample", "f32[8,9]"], "torch.export")]
+)
+def test_without_a_trace_explain_predicts_and_says_why(
+    folder: Path, capsys: pytest.CaptureFixture[str], sample: list[str], reason: str
+) -> None:
+    assert status("explain", "s.relax", *ON[:2], *sample, "--computation", "3", *NETWORK, "--workers", "2", *HTML) == 0
+    assert f"note: the weights are taken in the order of registration, since {reason}" in capsys.readouterr().out
+    assert "A step computes for 3 s on a GPU." in (folder / "report.html").read_text()
 
 
 def test_compile_takes_a_model_on_the_meta_device(folder: Path) -> None:
@@ -274,7 +272,7 @@ def test_workers_counts_processes_also_with_shards(folder: Path, capsys: pytest.
         assert status(*command, "--network", network, "--workers", "16", "--shards", "8") == 0
         return " ".join(capsys.readouterr().out.split())
 
-    predict = ["predict", *ON[:2], "--computation", "0.001"]
+    predict = ["predict", *ON[:2], *TIME]
     assert "2 hosts would" in (out := output(*predict, network="1Gbps, per_machine=8"))
     assert out == output(*predict, network="1Gbps")
     assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_machine=8")

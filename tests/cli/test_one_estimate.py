@@ -11,8 +11,7 @@ import pytest
 from invented_efficiencies import invent
 
 from relaxc.base.units import format_seconds
-from relaxc.cli import main
-from relaxc.model.profile import measure
+from relaxc.cli import main, model_options
 from relaxc.model.profile.profile import estimated_profile
 from relaxc.tools.simulate.tasks import load_task
 
@@ -41,20 +40,20 @@ class Task:
         return float(weights["w0"].mean())
 """
 CLUSTER = ["--network", "1Gbps, 25ms", "--workers", "4"]
-ON = ["--model", "six_layers:model", "--sample", "f32[1]", *CLUSTER]
+ON = ["--model", "six_layers:model", "--computation", "0.2", *CLUSTER]
 SPECS = ["allreduce", "late_signs"]
 Run = Callable[..., str]
 
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command and returns its output. The model has the times of the task, since measured times vary."""
+    """Runs a command and returns its output. The model runs on a CPU, as the task of `simulate` does."""
     (tmp_path / "six_layers.py").write_text(MODEL)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "six_layers", raising=False)
     profile = estimated_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
-    monkeypatch.setattr(measure, "profile_model", lambda model, sample: profile)
+    monkeypatch.setattr(model_options, "profile_of", lambda *options: profile)
     invent(monkeypatch)
 
     def command(*arguments: str) -> str:

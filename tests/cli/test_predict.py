@@ -16,7 +16,7 @@ from relaxc.predict.script_profile import ScriptProfile
 
 SHIPPED = efficiency.shipped
 Predict = Callable[..., str]
-PROFILE = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
+PROFILE = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def predict(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
     invent(monkeypatch)
 
     def run(*options: str, workers: int = 4) -> str:
-        arguments = ["predict", "--model", "m", "--sample", "s", f"--workers={workers}", *options]
+        arguments = ["predict", "--model", "m", "--computation", "0.1", f"--workers={workers}", *options]
         assert main.status(arguments) == 0
         return capsys.readouterr().out
 
@@ -122,14 +122,14 @@ def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
     [
         ("--network 1Gbps --hosts 2", "give a script's command after --"),
         ("--network 1Gbps --hosts 2 --", "the command is missing"),
-        ("--network 1Gbps --hosts 2 --model m --sample s -- true", "not both. The command is `true`"),
+        ("--network 1Gbps --hosts 2 --model m --computation 1 -- true", "not both. The command is `true`"),
         ("python train.py --network=1Gbps --hosts 2", "--network comes after `python`"),
-        ("--network 1Gbps, 200us --hosts 2 --model m --sample s", "--hosts comes after `200us`"),
-        ("--network 1Gbps --hosts 2 --model m", "--model needs either --sample or --computation"),
+        ("--network 1Gbps, 200us --hosts 2 --model m --computation 1", "--hosts comes after `200us`"),
+        ("--network 1Gbps --hosts 2 --model m", "--computation SECONDS, or measure your script with `relaxc predict"),
         ("--network 1Gbps --hosts 2 --sample s -- true", "--sample applies only to --model"),
         ("--network 1Gbps --hosts 2 --computation 1 -- true", "--computation applies only to --model"),
         ("--network 1Gbps --hosts 2 --workers 2 -- true", "either --hosts or --workers"),
-        ("--network 1Gbps --hosts 2 --shards host --model m --sample s", "per_machine=8"),
+        ("--network 1Gbps --hosts 2 --shards host --model m --computation 1", "per_machine=8"),
     ],
 )
 def test_options_that_do_not_fit_together_are_refused(

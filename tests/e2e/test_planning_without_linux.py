@@ -40,10 +40,10 @@ def model():
 sys.addaudithook(as_on_macos)
 os.environ["CXX"] = "no-compiler"
 cluster = ["--network", "100Mbps, 20ms, 0.1%", "--workers", "4"]
-measured = ["--model", "__main__:model", "--sample", "f32[4,64]", *cluster]
+of_model = ["--model", "__main__:model", "--sample", "f32[4,64]", "--computation", "0.1", *cluster]
 assert run(["check", "four_bits"]) == 0
-assert run(["explain", "relax gradients { compress = 4bit }", *measured, "--html", "page.html"]) == 0
-assert run(["predict", *measured]) == 0
+assert run(["explain", "relax gradients { compress = 4bit }", *of_model, "--html", "page.html"]) == 0
+assert run(["predict", *of_model]) == 0
 assert run(["simulate", "four_bits", "--task", "quadratic", "--iterations", "2", *cluster]) == 0
 assert "relaxc_runtime" not in sys.modules
 """

@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 from benchmarks.support import data, models
-from relaxc.model.profile.measure import profile_model
-from relaxc.model.profile.profile import Profile
+from relaxc.model.parameters import read_parameters
+from relaxc.model.profile.profile import Profile, estimated_profile
+from relaxc.model.trace.sample import trace_in_training_mode
 
 
 def adamw(model: nn.Module) -> torch.optim.Optimizer:
@@ -68,6 +69,8 @@ def schedule(step: int, steps: int) -> float:
 
 @cache
 def profile_of(name: str) -> Profile:
-    """Trace and time the model of a task, as `relaxc predict` does."""
+    """Trace the model of a task, as `relaxc predict` does. The time of its step doesn't change the bytes."""
     task = TASKS[name]
-    return profile_model(task.model(), task.sample())
+    model = task.model()
+    trace = trace_in_training_mode(model, task.sample())
+    return estimated_profile(read_parameters(model, trace=trace).parameters, 1.0, trace=trace)

@@ -34,16 +34,6 @@ def own_modules(module: nn.Module) -> dict[str, nn.Module | None]:
     return module._modules
 
 
-def registries(module: nn.Module) -> list[dict[str, Any]]:
-    """Return the dictionaries of the module's own parameters, buffers and children."""
-    return [module._parameters, module._buffers, module._modules]
-
-
-def is_compiled(model: nn.Module) -> bool:
-    """Whether the model is the result of `torch.compile`, or its method `compile` was called."""
-    return "_orig_mod" in model._modules or vars(model).get("_compiled_call_impl") is not None
-
-
 def uncompiled(model: nn.Module) -> nn.Module:
     """Return the module that `torch.compile` has wrapped, or else `model`."""
     inner = model._modules.get("_orig_mod")

@@ -154,7 +154,7 @@ def read_graph(exported: torch.export.ExportedProgram, model: nn.Module) -> Mode
     if not uses:
         return ModelTrace(failure="the FX graph reads no weight of the model")
     shapes = {plain_name(name): whole_shape(tensor) for name, tensor in model.named_parameters()}
-    return ModelTrace(uses, seconds, roles=read_roles(exported.graph_module, weights, shapes))
+    return ModelTrace(uses, roles=read_roles(exported.graph_module, weights, shapes))
 
 
 def _operations(module: fx.GraphModule, weights: Mapping[fx.Node, str], has_gradient: bool) -> Iterator[_Operation]:

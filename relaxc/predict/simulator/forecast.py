@@ -45,8 +45,6 @@ MIN_ITERATIONS = 2
 
 def _ready(profile: Profile, members: Sequence[int]) -> float:
     """When the last gradient of a bucket is ready. A parameter without a gradient counts at the end of backward."""
-    if profile.late_gradients:
-        return profile.backward
     times = (profile.parameters[p].ready for p in members)
     return max(profile.backward if time is None else min(time, profile.backward) for time in times)
 

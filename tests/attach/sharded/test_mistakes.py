@@ -47,10 +47,6 @@ def shard_after_attach(mesh: DeviceMesh) -> None:
     model(torch.zeros(1, 6))
 
 
-def compile_with_sample(mesh: DeviceMesh) -> None:
-    relaxc.compile("four_bits", model=sharded_net(mesh), sample=(torch.zeros(1, 6),))
-
-
 def optimizer_of_gathered_weights(mesh: DeviceMesh) -> None:
     model = sharded_net(mesh)
     with torch.no_grad():
@@ -84,7 +80,6 @@ CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
     "layers alone": ("RX0403", lambda m: attach(only_the_layers(m), m["replicate"]), "fully_shard(model"),
     "sharded after attach": ("RX0409", shard_after_attach, "call fully_shard first"),
     "a membership": ("RX0428", with_membership, "sharded=True"),
-    "measured after fully_shard": ("RX0422", compile_with_sample, "before fully_shard"),
     "an optimizer made after an evaluation": ("RX0429", optimizer_of_gathered_weights, "call model.reshard()"),
     "a norm": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], "dgc"), "clip_grad_norm_"),
     "a norm in a message": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], NORM), "clip_grad_norm_"),

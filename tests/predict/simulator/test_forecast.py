@@ -99,9 +99,10 @@ def replace_buckets(manifest, size):
     return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, coded_bucket_bytes=size)
 
 
-def test_late_gradients_are_sent_after_backward() -> None:
+def test_parameters_without_a_gradient_are_sent_after_backward() -> None:
     manifest = replace_buckets(manifest_of("relax gradients"), 4 * MILLION)
-    profile = replace(profile_of([MILLION, 2 * MILLION], ready=[2.0, 0.5]), late_gradients=True)
+    profile = profile_of([MILLION, 2 * MILLION])
+    profile = replace(profile, parameters=tuple(replace(p, ready=None) for p in profile.parameters))
     assert predict(manifest, profile, network_with(EACH), 2).iteration == near(3.0 + 1.2)
 
 

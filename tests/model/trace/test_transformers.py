@@ -1,4 +1,4 @@
-"""Profiles of Hugging Face models, created from a config without a download."""
+"""Traces of Hugging Face models, created from a config without a download."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from types import ModuleType
 
 import pytest
 import torch
-from profile_orders import by_gradient, by_need, sound
+from trace_orders import by_gradient, by_need, sound
 
-from relaxc.model.profile.measure import profile_model
+from relaxc.model.trace.sample import trace_in_training_mode
 
 pytestmark = pytest.mark.slow
 
@@ -28,16 +28,16 @@ def within(parts: list[str], layers: str) -> list[str]:
 
 def test_bert(transformers: ModuleType) -> None:
     model = transformers.BertModel(transformers.BertConfig(vocab_size=50, **SMALL))
-    profile = profile_model(model, {"input_ids": TOKENS}, runs=2)
-    assert sound(profile)
-    order = by_need(profile)
+    trace = trace_in_training_mode(model, {"input_ids": TOKENS})
+    assert sound(trace)
+    order = by_need(trace)
     heads = ["attention.self.query", "attention.self.key", "attention.self.value", "attention.output.dense"]
     rest = ["attention.output.LayerNorm", "intermediate.dense", "output.dense", "output.LayerNorm"]
     assert sorted(order[:3]) == [
         f"embeddings.{kind}_embeddings" for kind in ("position", "token_type", "word")
     ]  # fmt: skip
     assert order[3:] == ["embeddings.LayerNorm", *within([*heads, *rest], "encoder.layer"), "pooler.dense"]
-    assert by_gradient(profile)[0] == "pooler.dense" and "embeddings" in by_gradient(profile)[-1]
+    assert by_gradient(trace)[0] == "pooler.dense" and "embeddings" in by_gradient(trace)[-1]
 
 
 def test_gpt2_with_its_tied_head(transformers: ModuleType) -> None:
@@ -46,22 +46,22 @@ def test_gpt2_with_its_tied_head(transformers: ModuleType) -> None:
     )
     model = transformers.GPT2LMHeadModel(config)
     assert model.lm_head.weight is model.transformer.wte.weight
-    profile = profile_model(model, {"input_ids": TOKENS, "labels": TOKENS}, runs=2)
-    assert sound(profile)
+    trace = trace_in_training_mode(model, {"input_ids": TOKENS, "labels": TOKENS})
+    assert sound(trace)
     block = ["ln_1", "attn.c_attn", "attn.c_proj", "ln_2", "mlp.c_fc", "mlp.c_proj"]
     blocks = [f"transformer.{name}" for name in within(block, "h")]
-    assert by_need(profile) == ["transformer.wte", "transformer.wpe", *blocks, "transformer.ln_f"]
-    assert by_gradient(profile)[0] == "transformer.ln_f"
-    assert set(by_gradient(profile)[-2:]) == {"transformer.wte", "transformer.wpe"}
+    assert by_need(trace) == ["transformer.wte", "transformer.wpe", *blocks, "transformer.ln_f"]
+    assert by_gradient(trace)[0] == "transformer.ln_f"
+    assert set(by_gradient(trace)[-2:]) == {"transformer.wte", "transformer.wpe"}
 
 
 def test_vit(transformers: ModuleType) -> None:
     model = transformers.ViTModel(transformers.ViTConfig(image_size=16, patch_size=8, **SMALL))
-    profile = profile_model(model, (torch.randn(2, 3, 16, 16),), runs=2)
-    assert sound(profile) and all(p.ready is not None and p.needed is not None for p in profile.parameters)
-    order = by_need(profile)
+    trace = trace_in_training_mode(model, (torch.randn(2, 3, 16, 16),))
+    assert sound(trace) and set(trace.weights) == set(dict(model.named_parameters()))
+    order = by_need(trace)
     assert order[0] == "embeddings.patch_embeddings.projection" and order[-1] == "pooler.dense"
-    first = {p.name: p.needed for p in profile.parameters}
+    first = {name: use.needed for name, use in trace.weights.items()}
     assert first["embeddings.cls_token"] < first["embeddings.position_embeddings"] < first["layernorm.weight"]
-    assert by_gradient(profile)[0] == "pooler.dense"
-    assert by_gradient(profile)[-1] == "embeddings.patch_embeddings.projection"
+    assert by_gradient(trace)[0] == "pooler.dense"
+    assert by_gradient(trace)[-1] == "embeddings.patch_embeddings.projection"

@@ -1,5 +1,4 @@
-"""`relaxc compile --model --sample` and `relaxc.compile(model=, sample=)`: the plan holds the trace, the profile is
-printed, and an error writes no plan."""
+"""`relaxc compile --model --sample` and `relaxc.compile(model=, sample=)`: the plan's trace, the output and errors."""
 
 from __future__ import annotations
 
@@ -30,10 +29,6 @@ class Broken(nn.Module):
         self.inner = nn.Linear(8, 8)
     def forward(self, x):
         return self.inner(x) + torch.zeros(3)
-
-class Silent(Broken):
-    def forward(self, x):
-        return self.inner(x).argmax()
 
 def raises():
     return mlp().absent
@@ -73,16 +68,16 @@ def line(text: str) -> str:
 def test_a_plan_with_a_sample_holds_its_trace(folder: Path, capsys: pytest.CaptureFixture[str], sample: str) -> None:
     assert compiled("mlp", sample) == 0
     out, err = capsys.readouterr()
-    assert out.startswith("plan: compiled s.relax\n") and "\nprofile on cpu: forward " in out
+    assert out.startswith("plan: compiled s.relax\n")
     assert "\nthe buckets follow the FX graph of the model" in out
     trace = relaxc.load(folder / "plan").manifest.trace
     assert trace is not None and trace.ready("2.weight") < trace.ready("0.weight")
-    assert "profile" not in err
+    assert "buckets" not in err and "without a gradient" not in out
 
 
-def test_a_plan_without_a_sample_has_no_profile(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_plan_without_a_sample_has_no_trace(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert compiled("made", None) == 0  # a model instance, which is callable like a factory
-    assert read_plan(folder / "plan").trace is None and "profile on" not in capsys.readouterr().out
+    assert read_plan(folder / "plan").trace is None and "without --sample" in capsys.readouterr().out
     assert main.status(["compile", "s.relax", "--sample", "f32[4,8]", "-o", "other"]) == 1
     assert "no model" in capsys.readouterr().err and not (folder / "other").exists()
 
@@ -95,10 +90,6 @@ def test_a_plan_without_a_sample_has_no_profile(folder: Path, capsys: pytest.Cap
         ("number", "f32[4,8]", "RX0420", "gives a int, not a torch.nn.Module"),
         ("mlp", "users_models:no_batch", "RX0421", line("batch[1]")),
         ("mlp", "4,8", "RX0423", "'4,8' is not a sample"),
-        ("mlp", "f32[4,9]", "RX0422", "the model failed on the sample: RuntimeError: mat1 and mat2"),
-        ("mlp", "f32[4,8],f32[4]", "RX0422", "TypeError: "),
-        ("Broken", "f32[4,8]", "RX0422", line("torch.zeros(3)")),
-        ("Silent", "f32[4,8]", "RX0424", "no output of the model requires a gradient"),
     ],
 )
 def test_an_error_is_reported_and_no_plan_written(
@@ -110,12 +101,47 @@ def test_an_error_is_reported_and_no_plan_written(
     assert not (folder / "plan").exists()
 
 
-def test_compile_in_python_prints_the_profile(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("model", "sample", "said"),
+    [
+        ("mlp", "f32[4,9]", "RuntimeError: "),
+        ("mlp", "f32[4,8],f32[4]", "TypeError: "),
+        ("Broken", "f32[4,8]", line("zeros(3)")),
+    ],
+)
+def test_a_failed_trace_is_reported_and_the_plan_is_written(
+    folder: Path, capsys: pytest.CaptureFixture[str], model: str, sample: str, said: str
+) -> None:
+    assert compiled(model, sample) == 0
+    out = capsys.readouterr().out
+    assert "the buckets follow the order of registration, since torch.export has failed" in out and said in out
+    assert "without a gradient" not in out and (folder / "plan").exists()
+
+
+def test_trained_parameters_without_a_gradient_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+    model = nn.Linear(8, 4)
+    model.bias.requires_grad_(False)
+    model.p = nn.ParameterList(torch.zeros(1) for _ in range(7))
+    plan = relaxc.compile(SPEC, model=model, sample=torch.ones(4, 8))
+    assert "without a gradient: p.0, p.1, p.2, p.3, p.4 and 2 more\n" in capsys.readouterr().err
+    assert "bias" not in [p.name for p in plan.manifest.parameters or ()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_place", [True, False])
+def test_a_compiled_model_is_traced_with_its_plain_names(in_place: bool) -> None:
+    model = nn.Sequential(nn.Linear(3, 3, bias=False), nn.Linear(3, 3, bias=False))
+    wrapped = (model.compile(backend="aot_eager") or model) if in_place else torch.compile(model, backend="aot_eager")
+    manifest = relaxc.compile(SPEC, model=wrapped, sample=torch.ones(3)).manifest
+    assert list(manifest.trace.weights) == [p.name for p in manifest.parameters] == ["0.weight", "1.weight"]
+
+
+def test_compile_in_python_prints_the_order(capsys: pytest.CaptureFixture[str]) -> None:
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 4))
     before = torch.get_rng_state()
     plan = relaxc.compile(SPEC, model=model, sample=(torch.ones(4, 8),))
     assert [p.name for p in plan.manifest.parameters or ()] == ["0.weight", "0.bias", "2.weight", "2.bias"]
-    assert "relaxc: profile on cpu: forward " in capsys.readouterr().err
+    assert "relaxc: the buckets follow the FX graph" in capsys.readouterr().err
     assert torch.equal(torch.get_rng_state(), before) and model[0].weight.grad is None
     with pytest.raises(ModelError) as caught:
         relaxc.compile(SPEC, sample=(torch.ones(4, 8),))
@@ -139,7 +165,7 @@ def test_compile_without_a_sample_imports_no_torch(folder: Path) -> None:
 
     program = (
         "import sys; from relaxc.cli import main as cli; assert cli.status(['compile', 's.relax', '-o', 'quick']) == 0;"
-        "print(sorted({'torch', 'relaxc.model.profile.measure'} & set(sys.modules)), file=sys.stderr)"
+        "print(sorted({'torch'} & set(sys.modules)), file=sys.stderr)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, text=True)
     assert done.stderr.splitlines()[-1] == "[]"

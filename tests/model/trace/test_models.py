@@ -1,4 +1,4 @@
-"""Profiles of typical models: the order in which weights are read and gradients are ready."""
+"""Traces of typical models: the order in which weights are read and gradients are ready."""
 
 from __future__ import annotations
 
@@ -6,32 +6,26 @@ import itertools
 
 import pytest
 import torch
-from profile_orders import by_gradient, by_need, sound
 from torch import nn
+from trace_orders import by_gradient, by_need, sound
 
-from relaxc.errors import ModelError
-from relaxc.model.profile.measure import profile_model
-from relaxc.model.profile.profile import describe
+from relaxc.model.trace.sample import trace_in_training_mode
 
 
 def test_an_mlp() -> None:
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 16), nn.ReLU(), nn.Linear(16, 4))
-    profile = profile_model(model, (torch.randn(4, 8),), runs=3)
-    assert (by_need(profile), by_gradient(profile)) == (["0", "2", "4"], ["4", "2", "0"])
-    assert sound(profile) and profile.step > 0 and not profile.late_gradients
-    assert [(p.name, p.shape, p.dtype) for p in profile.parameters[:2]] == [
-        ("0.weight", (16, 8), "f32"), ("0.bias", (16,), "f32"),
-    ]  # fmt: skip
+    trace = trace_in_training_mode(model, (torch.randn(4, 8),))
+    assert (by_need(trace), by_gradient(trace)) == (["0", "2", "4"], ["4", "2", "0"])
+    assert sound(trace)
 
 
-def test_a_slow_layer_delays_the_times_after_it() -> None:
-    """2^29 multiplications in the middle layer, at most 2^21 in the others. A meta model is estimated."""
+def test_a_slow_layer_delays_the_weights_after_it() -> None:
+    """2^29 multiplications in the middle layer, at most 2^21 in the others."""
     widths = (8, 8, 2048, 2048, 8, 8)
     model = nn.Sequential(*(nn.Linear(*sides) for sides in itertools.pairwise(widths)))
-    profile = profile_model(model.to("meta"), (torch.randn(128, 8),))
-    assert profile.estimated and profile.device == "meta" and sound(profile)
-    at = {p.name: p for p in profile.parameters}
-    needed, ready = [at[f"{i}.weight"].needed for i in range(5)], [at[f"{i}.weight"].ready for i in range(5)]
+    trace = trace_in_training_mode(model.to("meta"), (torch.randn(128, 8),))
+    assert sound(trace)
+    needed, ready = [trace.needed(f"{i}.weight") for i in range(5)], [trace.ready(f"{i}.weight") for i in range(5)]
     assert needed[3] - needed[2] > 3 * (needed[1] - needed[0])
     assert ready[2] - ready[3] > 3 * (ready[3] - ready[4])
 
@@ -48,9 +42,9 @@ class Cnn(nn.Module):
 def test_a_cnn_keeps_its_batch_statistics() -> None:
     model = Cnn()
     before = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    profile = profile_model(model, (torch.randn(4, 3, 9, 9),), runs=3)
-    assert by_need(profile) == ["conv", "norm", "head"]
-    assert by_gradient(profile) == ["head", "norm", "conv"] and sound(profile)
+    trace = trace_in_training_mode(model, (torch.randn(4, 3, 9, 9),))
+    assert by_need(trace) == ["conv", "norm", "head"]
+    assert by_gradient(trace) == ["head", "norm", "conv"] and sound(trace)
     assert all(torch.equal(before[name], buffer) for name, buffer in model.named_buffers())
 
 
@@ -67,11 +61,11 @@ class Transformer(nn.Module):
 
 
 def test_a_transformer_with_a_tied_embedding() -> None:
-    profile = profile_model(Transformer(), (torch.randint(0, 50, (2, 7)),), runs=3)
+    trace = trace_in_training_mode(Transformer(), (torch.randint(0, 50, (2, 7)),))
     block = ["self_attn", "norm1", "linear1", "linear2", "norm2"]
-    assert by_need(profile) == ["embed", *(f"blocks.layers.{i}.{part}" for i in range(2) for part in block)]
-    assert by_gradient(profile)[-1] == "embed" and sound(profile)
-    assert "head.weight" not in {p.name for p in profile.parameters}
+    assert by_need(trace) == ["embed", *(f"blocks.layers.{i}.{part}" for i in range(2) for part in block)]
+    assert by_gradient(trace)[-1] == "embed" and sound(trace)
+    assert "head.weight" not in trace.weights
 
 
 class Deciding(nn.Module):
@@ -89,11 +83,8 @@ class Deciding(nn.Module):
 
 
 def test_a_model_that_cannot_be_traced_takes_the_order_of_registration() -> None:
-    profile = profile_model(Deciding(), (torch.randn(2, 4),), runs=3)
-    assert by_gradient(profile) == ["last", "middle", "first"] and sound(profile)
-    assert "order of registration, since torch.export has failed" in list(describe(profile))[1]
-    with pytest.raises(ModelError, match=r"RX0422: the model is on the meta device.*test_models.py:"):
-        profile_model(Deciding().to("meta"), (torch.randn(2, 4),))
+    trace = trace_in_training_mode(Deciding(), (torch.randn(2, 4),))
+    assert "order of registration, since torch.export has failed" in str(trace) and "test_models.py:" in str(trace)
 
 
 class Lstm(nn.Module):
@@ -106,10 +97,10 @@ class Lstm(nn.Module):
 
 
 def test_an_lstm() -> None:
-    profile = profile_model(Lstm(), (torch.randint(0, 20, (2, 5)),), runs=3)
-    assert by_need(profile) == ["embed", "lstm", "head"]
-    assert by_gradient(profile) == ["head", "lstm", "embed"] and sound(profile)
-    assert len(profile.parameters) == 11
+    trace = trace_in_training_mode(Lstm(), (torch.randint(0, 20, (2, 5)),))
+    assert by_need(trace) == ["embed", "lstm", "head"]
+    assert by_gradient(trace) == ["head", "lstm", "embed"] and sound(trace)
+    assert len(trace.weights) == 11
 
 
 @pytest.mark.parametrize("reentrant", [True, False])
@@ -122,13 +113,13 @@ def test_outputs_in_nested_containers(reentrant: bool) -> None:
             x = checkpoint(self.norm, self.conv(x), use_reentrant=reentrant)
             return {"mean": (self.head(x.mean((2, 3))), "a word"), "most": [x.amax((2, 3))]}
 
-    profile = profile_model(Nested(), (torch.randn(4, 3, 9, 9),), runs=3)
-    assert by_need(profile) == ["conv", "norm", "head"] and by_gradient(profile) == ["head", "norm", "conv"]
+    trace = trace_in_training_mode(Nested(), (torch.randn(4, 3, 9, 9),))
+    assert by_need(trace) == ["conv", "norm", "head"] and by_gradient(trace) == ["head", "norm", "conv"]
 
 
 def test_half_precision_in_autocast() -> None:
     with torch.autocast("cpu", dtype=torch.bfloat16):
-        profile = profile_model(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)), (torch.randn(4, 8),), runs=2)
-    assert by_need(profile) == ["0", "1"] and sound(profile)
-    double = profile_model(nn.Linear(8, 8).double(), (torch.randn(4, 8).double(),), runs=2)
-    assert [p.dtype for p in double.parameters] == ["f64", "f64"]
+        trace = trace_in_training_mode(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)), (torch.randn(4, 8),))
+    assert by_need(trace) == ["0", "1"] and sound(trace)
+    double = trace_in_training_mode(nn.Linear(8, 8).double(), (torch.randn(4, 8).double(),))
+    assert list(double.weights) == ["weight", "bias"]

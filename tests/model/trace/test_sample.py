@@ -1,4 +1,4 @@
-"""Parsing of samples."""
+"""Parsing and tracing of samples."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch import nn
 
 from relaxc.errors import ModelError
-from relaxc.model.profile.measure import parse_sample
 from relaxc.model.trace.graph import as_sample
+from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
 
 MODULE = """
 import torch
@@ -42,22 +43,10 @@ def refused(text: str) -> ModelError:
 def test_shapes() -> None:
     sample = parse_sample("f32[8,3,32,32]")
     assert [(x.shape, x.dtype) for x in sample.args] == [((8, 3, 32, 32), torch.float32)] and not sample.kwargs
-    several = parse_sample(" bf16[2, 3], i64[8,128]<1000 ,f64[],bool[5], u8[0]")
+    several = parse_sample(" bf16[2, 3], i64[8,128] ,f64[],bool[5], u8[0]")
     assert [(tuple(x.shape), x.dtype) for x in several.args] == [
         ((2, 3), torch.bfloat16), ((8, 128), torch.int64), ((), torch.float64), ((5,), torch.bool), ((0,), torch.uint8),
     ]  # fmt: skip
-
-
-def test_integers_lie_below_the_bound() -> None:
-    ids, flags, one = parse_sample("i64[1000]<7, i32[1000], i64[9]<1").args
-    assert set(ids.tolist()) == set(range(7)) and set(flags.tolist()) == {0, 1} and set(one.tolist()) == {0}
-
-
-def test_samples_are_reproducible_and_leave_the_global_generator_alone() -> None:
-    before = torch.get_rng_state()
-    first, again = (parse_sample("f32[9], i64[9]<99").args for _ in range(2))
-    assert all(torch.equal(a, b) for a, b in zip(first, again, strict=True))
-    assert torch.equal(torch.get_rng_state(), before) and first[0].std() > 0.1
 
 
 @pytest.mark.parametrize(
@@ -72,9 +61,6 @@ def test_samples_are_reproducible_and_leave_the_global_generator_alone() -> None
         ("f32[-1]", "'f32[-1]' is not a sample", "give shapes"),
         ("__import__('os').getcwd()", "\"__import__('os').getcwd()\" is not a sample", "give shapes"),
         ("float[2]", "float is not a dtype of samples", "use f32, f16"),
-        ("f32[2]<9", "f32 can't have the bound <9", "only integers"),
-        ("i64[2]<0", "i64 can't have the bound <0", "from 1 up"),
-        ("u8[2]<300", "the bound <300 is too large for u8", "i64"),
         ("f32[99999999999]", "[99999999999] is too large", "one batch"),
     ],
 )
@@ -110,3 +96,18 @@ def test_as_sample() -> None:
     assert as_sample(x).args == (x,) and as_sample([x, 1]).args == (x, 1) and as_sample({"a": 1}).kwargs == {"a": 1}
     sample = as_sample((x,))
     assert as_sample(sample) is sample
+
+
+class Modes(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.trained, self.evaluated = nn.Linear(3, 3, bias=False), nn.Linear(3, 3, bias=False)
+
+    def forward(self, x):
+        return self.trained(x) if self.training else self.evaluated(x)
+
+
+def test_a_model_is_traced_in_training_mode_and_keeps_its_own_mode() -> None:
+    model = Modes().eval()
+    assert list(trace_in_training_mode(model, {"x": torch.ones(3)}).weights) == ["trained.weight"]
+    assert not any(module.training for module in model.modules())

@@ -1,0 +1,86 @@
+"""Parses and traces a *sample*: the example input that a user gives to `--sample` or to `relaxc.compile`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import nn
+
+from relaxc.base.user_code import NAMED, describe, import_object
+from relaxc.errors import ModelError
+from relaxc.model.trace.graph import Sample, as_sample
+from relaxc.model.trace.tracer import trace_model
+from relaxc.plan.manifest import ModelTrace
+
+DTYPES = {
+    "f32": torch.float32, "f16": torch.float16, "bf16": torch.bfloat16, "f64": torch.float64,
+    "i64": torch.int64, "i32": torch.int32, "i16": torch.int16, "i8": torch.int8, "u8": torch.uint8,
+    "bool": torch.bool,
+}  # fmt: skip
+_TENSOR = re.compile(r"\s*([a-z]+\d*)\[([\d,\s]*)\]\s*")
+_FORMS = 'give shapes, such as "f32[8,3,32,32]" or "i64[8,128], bool[8,128]", or package.module:batch'
+_MAX_ELEMENTS = 2**34
+"""A tensor with more elements is taken for a typing mistake."""
+
+
+def trace_in_training_mode(model: nn.Module, sample: Any) -> ModelTrace:
+    """Trace the model as it runs in training, although a pretrained model is often loaded in evaluation mode.
+
+    `sample` is a tuple of arguments, a mapping of keyword arguments, or one tensor.
+    """
+
+    def prepare() -> Sample:  # runs in the forked process, so the user's model keeps its mode
+        if not model.training:
+            model.train()
+        return as_sample(sample)
+
+    return trace_model(model, prepare)
+
+
+def parse_sample(text: str) -> Sample:
+    """Make a sample from text, in one of two forms.
+
+    `f32[8,3,32,32], i64[8]` gives a dtype and a shape for each argument. The tensors hold zeros, since a trace reads no
+    values. `package.module:batch` names the arguments, or a function that returns them.
+
+    Raises ModelError: RX0421 where the named object fails, RX0423 where the text has neither form.
+    """
+    if NAMED.fullmatch(text.strip()):
+        return as_sample(_import_sample(text.strip()))
+    return Sample(tuple(_parse_tensors(text)))
+
+
+def _import_sample(option: str) -> Any:
+    try:
+        sample = import_object(option)
+        return sample() if callable(sample) else sample
+    except (Exception, SystemExit) as error:
+        help = "check that it can be imported and, if it is a function, called without arguments"
+        raise ModelError("RX0421", f"the sample {option} failed: {describe(error)}", help) from error
+
+
+def _parse_tensors(text: str) -> Iterator[torch.Tensor]:
+    position = 0
+    while matched := _TENSOR.match(text, position):
+        yield _parse_tensor(*matched.groups())
+        if matched.end() == len(text):
+            return
+        if text[matched.end()] != ",":
+            break
+        position = matched.end() + 1
+    raise ModelError("RX0423", f"{text!r} is not a sample", _FORMS)
+
+
+def _parse_tensor(dtype: str, sides: str) -> torch.Tensor:
+    if dtype not in DTYPES:
+        raise ModelError("RX0423", f"{dtype} is not a dtype of samples", f"use {', '.join(DTYPES)}")
+    sizes = [side.strip() for side in sides.split(",")] if sides.strip() else []
+    if not all(side.isdecimal() for side in sizes):
+        raise ModelError("RX0423", f"[{sides}] is not a shape", _FORMS)
+    shape = torch.Size(map(int, sizes))
+    if shape.numel() > _MAX_ELEMENTS:
+        raise ModelError("RX0423", f"[{sides}] is too large", "give the shape of one batch")
+    return torch.zeros(shape, dtype=DTYPES[dtype])
