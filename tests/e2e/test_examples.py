@@ -46,7 +46,7 @@ def run_in_shell(commands: str) -> str:
     environment = {**os.environ, "PATH": search_path(), "PET_MASTER_PORT": str(free_port())}
     # Unlike tmp_path, this folder doesn't stay. It may hold a fine-tuned model of 300 MB.
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
-        for name in ("examples", "CHANGELOG.md"):
+        for name in ("examples", "ARCHITECTURE.md"):
             Path(folder, name).symlink_to(ROOT / name)
         shell = subprocess.Popen(
             ["bash", "-euc", commands], cwd=folder, env=environment, stdout=log, stderr=log, start_new_session=True
