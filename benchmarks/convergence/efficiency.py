@@ -12,7 +12,7 @@ from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.tasks import WITH_EFFICIENCY, Task
 from benchmarks.convergence.training import Run
 from relaxc.compiler import pipeline
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.predict.efficiency import ALONE
 from relaxc.predict.ranking import manifest_of

@@ -6,7 +6,7 @@ from matplotlib.axes import Axes
 from msgspec.structs import replace
 
 from relaxc.compiler import pipeline
-from relaxc.model.profile.profile import ParameterTimes, Profile
+from relaxc.model.profile import ParameterTimes, Profile
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.timeline import Activity

@@ -55,7 +55,7 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
-    from relaxc.model.profile.profile import parameters_of
+    from relaxc.model.profile import parameters_of
     from relaxc.predict.network_text import parse_network
     from relaxc.predict.ranking import Target
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from torch import nn
 
-    from relaxc.model.profile.profile import Profile
+    from relaxc.model.profile import Profile
     from relaxc.plan.manifest import ModelTrace
     from relaxc.plan.parameters import Parameter
     from relaxc.predict.network import Network
@@ -80,7 +80,7 @@ def check_computation(computation: float | None) -> float:
 
 def profile_of(model: str, sample: str | None, seconds: float, shards: int) -> Profile:
     """Return the profile of `--model` if a step takes `seconds` on one GPU. Raises UsageError, ModelError (RX04)."""
-    from relaxc.model.profile.profile import estimated_profile, with_shards
+    from relaxc.model.profile import estimated_profile, with_shards
 
     parameters, trace = read_model(model, sample)
     return with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)

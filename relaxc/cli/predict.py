@@ -11,7 +11,7 @@ from relaxc.cli import model_options
 from relaxc.cli.measure_script import measure_script
 from relaxc.cli.ranking_report import RankingReport
 from relaxc.errors import UsageError
-from relaxc.model.profile.profile import Profile, with_shards
+from relaxc.model.profile import Profile, with_shards
 from relaxc.predict.network import BITS, LinearCost, Network
 from relaxc.predict.network_text import describe_network, parse_measures, parse_network
 from relaxc.predict.ranking import Target, rank

@@ -108,7 +108,7 @@ def _network(text: str, workers: int) -> Network:
 def _curves(
     options: SimulateOptions, programs: Sequence[CheckedProgram], workers: int, network: Network | None
 ) -> list[Curve]:
-    from relaxc.model.profile.profile import estimated_profile
+    from relaxc.model.profile import estimated_profile
     from relaxc.predict.simulator.forecast import Forecast
     from relaxc.tools.simulate.curves import Curve
     from relaxc.tools.simulate.tasks import load_task

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeVar
 
-from relaxc.model.profile.profile import BACKWARD_FRACTION
+from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import Efficiency, for_workers
 

@@ -15,7 +15,7 @@ from functools import cache
 import msgspec
 
 from relaxc.compiler import pipeline
-from relaxc.model.profile.profile import Profile, parameters_of
+from relaxc.model.profile import Profile, parameters_of
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, host_mean_bytes

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from relaxc.base.units import format_seconds
-from relaxc.model.profile.profile import ParameterTimes, Profile
+from relaxc.model.profile import ParameterTimes, Profile
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import ExchangePlan, Manifest, ProgramPlan
 from relaxc.plan.message_layout import EXACT

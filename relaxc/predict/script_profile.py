@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from relaxc.model.profile.profile import Profile
+from relaxc.model.profile import Profile
 
 WARM_UP_STEPS, TIMED_STEPS = 2, 5
 """The first steps compile and allocate, and DDP rebuilds its buckets in the second step."""

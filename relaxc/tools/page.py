@@ -16,7 +16,7 @@ from string import Template
 from typing import Any, NamedTuple
 
 from relaxc.base.units import format_seconds
-from relaxc.model.profile.profile import ParameterTimes
+from relaxc.model.profile import ParameterTimes
 from relaxc.predict.cost_model import TOLERANCE
 from relaxc.predict.ranking import Prediction, Ranking
 from relaxc.predict.report import BucketRow, summary

@@ -35,7 +35,7 @@ from benchmarks.end_to_end.baselines.settings import (
 from benchmarks.step_time.steps.timing import SCALE
 from benchmarks.support.gpt2 import gpt2_layers
 from benchmarks.support.results import Results
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 from relaxc.predict.cost_model import LOCAL_STEPS, best
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.ranking import Target, rank

@@ -12,7 +12,7 @@ from invented_efficiencies import invent
 
 from relaxc.base.units import format_seconds
 from relaxc.cli import main, model_options
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 from relaxc.tools.simulate.tasks import load_task
 
 MODEL = """

@@ -17,7 +17,7 @@ from invented_efficiencies import DELAYED, invent
 from relaxc.autotune.policy import Policy, is_communication_bound
 from relaxc.autotune.times import TypicalStep
 from relaxc.autotune.traffic import ExchangeSize, ReplicaLayout
-from relaxc.model.profile.profile import estimated_profile, parameters_of, with_shards
+from relaxc.model.profile import estimated_profile, parameters_of, with_shards
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import CANDIDATES, added_kernel_seconds
 from relaxc.predict.efficiency import Efficiency, describe_bases, measured
@@ -197,7 +197,7 @@ def test_the_ranking_needs_no_torch_and_is_the_same_in_each_process() -> None:
     program = """
 import sys
 from relaxc.predict import network_text, ranking, traffic
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 profile = estimated_profile(traffic.gpt2_parameters(), 0.5, "cuda")
 print(ranking.rank(ranking.Target(profile, network_text.parse_network("1Gbps"), 4)))
 assert "torch" not in sys.modules

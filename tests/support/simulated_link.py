@@ -25,7 +25,7 @@ from waiting import HANG
 from relaxc.autotune import observer, policy, preparer, tuner
 from relaxc.autotune.summary import RunRecord
 from relaxc.autotune.timer import StepTimer
-from relaxc.model.profile.profile import BACKWARD_FRACTION
+from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.predict.cost_model import CANDIDATES, Candidate
 
 COMPUTING = 0.1

@@ -9,7 +9,7 @@ from benchmarks.convergence.library.suite import comparisons, scale_of
 from benchmarks.convergence.library.tasks import profile_of
 from benchmarks.convergence.library.training import ACCUMULATION, ALONE, Outcome, Run
 from relaxc.compiler.pipeline import manifest_of, read_spec
-from relaxc.model.profile.profile import parameters_of
+from relaxc.model.profile import parameters_of
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.predict.efficiency import Measurement
 from relaxc.predict.simulator.forecast import Forecast

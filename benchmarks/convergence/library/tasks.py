@@ -10,7 +10,7 @@ from torch import nn
 
 from benchmarks.support import data, models
 from relaxc.model.parameters import read_parameters
-from relaxc.model.profile.profile import Profile, estimated_profile
+from relaxc.model.profile import Profile, estimated_profile
 from relaxc.model.trace.sample import trace_in_training_mode
 
 

@@ -7,7 +7,7 @@ from benchmarks.papers.bagua.models import timed_model
 from benchmarks.papers.bagua.settings import Network
 from benchmarks.support.results import Row
 from relaxc.model.parameters import read_parameters
-from relaxc.model.profile.profile import Profile, estimated_profile
+from relaxc.model.profile import Profile, estimated_profile
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import Target, manifest_of, predict_plan
 from relaxc.predict.traffic import gpt2_parameters

@@ -18,7 +18,7 @@ from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
 from relaxc.model.parameters import read_parameters
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import Target, manifest_of, predict_plan
 from relaxc.tools.simulate.transformer import CharTransformer, Size

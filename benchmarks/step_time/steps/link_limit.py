@@ -17,7 +17,7 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import NO_EXCHANGE
 from relaxc.compiler import pipeline
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.model.profile import estimated_profile
 from relaxc.plan.schedule.mean_bytes import mean_bytes
 from relaxc.predict.network import BITS_ON_A_LINK
 from relaxc.predict.simulator.forecast import Forecast

@@ -29,7 +29,7 @@ from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.errors import ModelError
 from relaxc.integrations.deepspeed.internals import wrap
 from relaxc.integrations.run.unsupported import BY_HAND, Unsupported, unsupported_library
-from relaxc.model.profile.profile import estimated_profile, with_shards
+from relaxc.model.profile import estimated_profile, with_shards
 from relaxc.model.training_objects import parameters_of
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.predict.script_profile import STEPS, TIMED_STEPS, ScriptProfile

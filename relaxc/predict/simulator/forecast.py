@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from relaxc.model.profile.profile import Profile, parameters_of, trace_of
+from relaxc.model.profile import Profile, parameters_of, trace_of
 from relaxc.plan.enums import Stage
 from relaxc.plan.manifest import Manifest, decode, encode
 from relaxc.plan.parameters import Parameter

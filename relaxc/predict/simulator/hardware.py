@@ -15,7 +15,7 @@ from functools import cache
 from itertools import groupby
 from typing import NamedTuple
 
-from relaxc.model.profile.profile import Profile
+from relaxc.model.profile import Profile
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import CodecPlan, ExchangePlan
 from relaxc.plan.message_layout import Layout

@@ -10,7 +10,7 @@ from cases import one_in
 from sample_plans import FREE, manifest_of, network_with, profile_of
 
 from relaxc.base.resources import folder
-from relaxc.model.profile.profile import Profile, with_shards
+from relaxc.model.profile import Profile, with_shards
 from relaxc.plan.manifest import Manifest
 from relaxc.predict.network import LinearCost, Network
 from relaxc.predict.simulator import hardware

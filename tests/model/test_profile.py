@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.model.profile.profile import estimated_profile, trace_of
+from relaxc.model.profile import estimated_profile, trace_of
 from relaxc.plan.parameters import Parameter
 
 PARAMETERS = [Parameter(0, "a", (10, 3), "f32"), Parameter(1, "b", (10,), "f32")]
