@@ -36,6 +36,7 @@ def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(cache: Path) 
     assert all(file is not None and file.is_relative_to(cache) for file in (first.library, first.runtime))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["bf16", pytest.param("three_bits", marks=pytest.mark.slow)])
 def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str, cache: Path) -> None:
     build = PlanBuild(spec, CPU, ["bf16"])

@@ -22,6 +22,7 @@ from autotuning import (
     train,
     with_two_replicas,
 )
+from cases import one_in
 from pool import Pool
 from simulated_link import BOTH_PLANS, TORCH, simulated_link
 from torch import nn
@@ -176,7 +177,7 @@ def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
         assert in_order(plans_of(make_step, link, 16)) == [TORCH, name], link.lines
 
 
-@pytest.mark.parametrize("name", ["four_bits", "two_bits"])
+@pytest.mark.parametrize("name", one_in(2, ["four_bits", "two_bits"]))
 @pytest.mark.parametrize("case", ["overflow", "embedding", "spikes", "opposite", "zeros", "heavy tails"])
 def test_quantization_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
     pool.run(with_hard_gradients, 2, name, case)

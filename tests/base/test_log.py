@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from cases import one_in
 
 from relaxc.base.run_environment import LOG_LEVEL
 from relaxc.cli.main import status
@@ -42,17 +43,20 @@ def test_lines_are_visible_once_unless_the_application_decides_otherwise(configu
 
 @pytest.mark.parametrize(
     "configuration",
-    [
-        "",
-        f"{BASIC})",
-        f"{BASIC}, level='DEBUG', stream=sys.stdout, force=True)",
-        "logging.config.dictConfig({'version': 1, 'disable_existing_loggers': True})",
-        "logging.disable()",
-        "logging.root.addHandler(logging.NullHandler())",
-        "[logging.getLogger(name).setLevel('ERROR') for name in list(logging.root.manager.loggerDict)]",
-        "sys.stderr = io.StringIO()",
-        "sys.stderr = io.TextIOWrapper(sys.stderr.detach())",
-    ],
+    one_in(
+        2,
+        [
+            "",
+            f"{BASIC})",
+            f"{BASIC}, level='DEBUG', stream=sys.stdout, force=True)",
+            "logging.config.dictConfig({'version': 1, 'disable_existing_loggers': True})",
+            "logging.disable()",
+            "logging.root.addHandler(logging.NullHandler())",
+            "[logging.getLogger(name).setLevel('ERROR') for name in list(logging.root.manager.loggerDict)]",
+            "sys.stderr = io.StringIO()",
+            "sys.stderr = io.TextIOWrapper(sys.stderr.detach())",
+        ],
+    ),
 )
 def test_under_relaxc_run_no_script_changes_the_lines(configuration: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert output_of_run([], configuration, capfd) == ("", ["relaxc: joined 1", "relaxc: lost"])

@@ -16,6 +16,7 @@ ABOUT_PYBIND = re.compile(r"metaclass differs|disjoint base|_pybind11_conduit|__
 """Findings of stubtest that hold for every class of pybind11."""
 
 
+@pytest.mark.slow
 def test_stubtest_finds_the_same_classes_and_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stubtest = pytest.importorskip("mypy.stubtest")
     name = load_runtime().__name__

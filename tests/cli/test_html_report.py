@@ -91,6 +91,7 @@ def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, net
     assert page.texts("reasons", "td") or page.texts("reasons", "p")
 
 
+@pytest.mark.slow
 def test_the_ratio_and_the_advice_agree_with_predict(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.status(["predict", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
     found = re.search(r"\n +(\w+) +([\d.]+) .*--spec \1 ", capsys.readouterr().out, re.DOTALL)

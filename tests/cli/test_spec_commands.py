@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from cases import one_in
 
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
@@ -32,7 +33,7 @@ def test_specs_lists_the_recommended_specs_and_then_the_families(capsys: pytest.
     assert "random tenth" in groups["Local steps"]["loscar"] and "moment" in groups["Local steps"]["des_loc"]
 
 
-@pytest.mark.parametrize("origin", library.specs())
+@pytest.mark.parametrize("origin", one_in(5, library.specs()))
 def test_a_copy_passes_check_under_its_new_name(
     origin: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

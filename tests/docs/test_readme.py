@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from cases import one_in
 from folders import ROOT
 from pool import Pool
 
@@ -31,7 +32,7 @@ def test_the_table_of_recommended_specs_is_found() -> None:
     assert set(RECOMMENDED) >= set(ranking.RECOMMENDED)
 
 
-@pytest.mark.parametrize("spec", RECOMMENDED)
+@pytest.mark.parametrize("spec", one_in(3, RECOMMENDED))
 def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
     spec: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -26,8 +26,6 @@ LINES = re.findall(
     r"^\| `(compress=[^`]*)` \| `relax ", (ROOT / "docs/reference/language.md").read_text(), re.MULTILINE
 )
 SPECS = [*library.specs(), *LINES]
-BAGUA = ("allreduce", "bytegrad", "shift_one", "dcd_psgd", "qadam", "async_average")
-SWARM_SGD = ("swarm", "swarm_8bit")
 
 
 def test_the_table_has_all_its_lines() -> None:
@@ -69,7 +67,7 @@ def with_wrapper(_rank: int, _workers: int, folder: str) -> None:
     model.detach()
 
 
-@pytest.mark.parametrize("spec", some_of(SPECS, *BAGUA, *SWARM_SGD))
+@pytest.mark.parametrize("spec", some_of(SPECS, "bytegrad", "swarm"))
 def test_a_compiled_folder_trains_in_the_wrapper(spec: str, pool: Pool, tmp_path: Path) -> None:
     assert status(["compile", spec, "-o", str(tmp_path / "plan")]) == 0
     pool.run(with_wrapper, 2, str(tmp_path / "plan"))

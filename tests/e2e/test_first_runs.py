@@ -52,6 +52,7 @@ def run_command_of_readme(link: str, awaited: str, options: str = "", **variable
     return output
 
 
+@pytest.mark.slow
 def test_the_command_of_the_readme_switches_to_a_plan_and_keeps_it() -> None:
     build_runtime()  # With an empty cache, the run would train for minutes meanwhile.
     output = run_command_of_readme("2Mbps, 1ms", "the run keeps")

@@ -83,6 +83,7 @@ def tracked() -> set[str]:
     return {p.relative_to(ROOT).as_posix() for p in files if "__pycache__" not in p.parts}
 
 
+@pytest.mark.slow
 def test_the_wheel_is_pure_and_complete(dist: Path) -> None:
     wheel = only(dist, "*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
@@ -94,6 +95,7 @@ def test_the_wheel_is_pure_and_complete(dist: Path) -> None:
     assert all(n.startswith(("relaxc/", "relaxc-")) for n in names)
 
 
+@pytest.mark.slow
 def test_the_sdist_is_complete(dist: Path) -> None:
     with tarfile.open(only(dist, "*.tar.gz")) as archive:
         names = {name.split("/", 1)[1] for name in archive.getnames() if "/" in name}
@@ -102,6 +104,7 @@ def test_the_sdist_is_complete(dist: Path) -> None:
     assert {"CHANGELOG.md", "CITATION.cff", "SECURITY.md", "editors/vscode/relax.tmLanguage.json"} <= names
 
 
+@pytest.mark.slow
 def test_metadata(dist: Path) -> None:
     wheel = zipfile.ZipFile(only(dist, "*.whl"))
     (path,) = [n for n in wheel.namelist() if n.endswith("METADATA")]

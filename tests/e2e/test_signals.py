@@ -159,6 +159,7 @@ exec c++ "$@"
 """Like g++, this compiler leaves the work to a child, and passes no signal on to the child."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -96,15 +96,18 @@ def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
 
 @pytest.mark.parametrize(
     ("spec", "kind"),
-    [
-        ("relax gradients { compress = 8bit, feedback = both }", "plain"),
-        ("relax gradients { compress = quadratic }", "scaled"),
-        ("relax gradients { compress = 1bit }", "closure"),
-        ("relax updates { every = 3, compress = 4bit }", "closure"),
-        pytest.param("relax gradients", "compiled", marks=pytest.mark.slow),
-        ("relax updates { every = 3, compress = 4bit }", "plain"),
-        ("relax momentum { warmup = 3 }", "plain"),
-    ],
+    one_in(
+        3,
+        [
+            ("relax gradients { compress = 8bit, feedback = both }", "plain"),
+            ("relax gradients { compress = quadratic }", "scaled"),
+            ("relax gradients { compress = 1bit }", "closure"),
+            ("relax updates { every = 3, compress = 4bit }", "closure"),
+            pytest.param("relax gradients", "compiled", marks=pytest.mark.slow),
+            ("relax updates { every = 3, compress = 4bit }", "plain"),
+            ("relax momentum { warmup = 3 }", "plain"),
+        ],
+    ),
 )
 def test_a_change_without_a_lost_iteration_gives_the_same_weights(pool: Pool, spec: str, kind: str) -> None:
     for without, with_changes in pool.run(trained, 2, spec, kind):

@@ -7,6 +7,7 @@ from typing import Any
 import loops
 import pytest
 import torch
+from cases import one_in
 from pool import Pool
 from same_members import end_view, same_members
 
@@ -43,6 +44,6 @@ def compare(rank: int, workers: int, spec: str, of_ddp: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("of_ddp", [{}, {"find_unused_parameters": True, "gradient_as_bucket_view": True}], ids=len)
-@pytest.mark.parametrize("spec", ["relax gradients { compress = 8bit }", "relax updates { every = 2 }"])
+@pytest.mark.parametrize("spec", one_in(2, ["relax gradients { compress = 8bit }", "relax updates { every = 2 }"]))
 def test_the_wrapper_gives_the_weights_of_a_bare_model(pool: Pool, spec: str, of_ddp: dict[str, Any]) -> None:
     pool.run(compare, 2, spec, of_ddp)

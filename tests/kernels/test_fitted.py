@@ -11,7 +11,7 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cases import short_or_full
+from cases import one_in, short_or_full
 from cuda_emulation import EMULATION, SHUFFLED, LaunchConfig, emulated
 from kernel_calls import Array, Part, call
 from kernel_cases import ROUTES, fitted_kernels
@@ -108,7 +108,7 @@ def _kernels() -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("instructions", ["native", "portable"])
+@pytest.mark.parametrize("instructions", one_in(2, ["native", "portable"]))
 def test_the_kernels_equal_the_definition(instructions: str, tmp_path: Path) -> None:
     if instructions == "native":
         functions: Any = ctypes.CDLL(str(build_kernels(emit_kernels(_kernels()))))
@@ -167,6 +167,7 @@ ON_EMULATED_GPU = ["-DON_GPU", "--param=asan-stack=0", "-fno-strict-aliasing", "
 """The emulator switches stacks, which the sanitizer can't follow."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "rounds"),
     [

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from cases import round_robin
+from cases import one_in, round_robin
 from waiting import HANG
 
 from relaxc.base.resources import folder
@@ -89,7 +89,7 @@ def exchange_kernels(written: str, dtypes: Sequence[str], is_capped: bool = Fals
     ]
 
 
-@pytest.mark.parametrize("is_capped", [False, True])
+@pytest.mark.parametrize("is_capped", one_in(2, [False, True]))
 def test_the_kernels_of_4bit(is_capped: bool, tmp_path: Path) -> None:
     assert not scalar_loops(emit_kernels(exchange_kernels("4bit", ["f32"], is_capped)), PROCESSORS[0], tmp_path)
 

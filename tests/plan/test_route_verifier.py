@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from cases import one_in
 from route_verifier import verify_gather, verify_route
 
 from relaxc.compiler.ir.verifier import VerifyError
@@ -47,7 +48,7 @@ GRAPHS = [
 ]
 
 
-@pytest.mark.parametrize("workers", range(1, 10))
+@pytest.mark.parametrize("workers", one_in(3, range(1, 10)))
 @pytest.mark.parametrize("topology", GRAPHS, ids=str)
 def test_a_mix_receives_from_every_neighbour_once(topology: Topology, workers: int) -> None:
     verify_gather(topology, workers)

@@ -11,6 +11,7 @@ from statistics import median
 
 import msgspec
 import pytest
+from cases import one_in
 from folders import ROOT
 from invented_efficiencies import DELAYED, invent
 
@@ -37,12 +38,15 @@ def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:
 
 @pytest.mark.parametrize(
     ("network", "autotuned", "much_faster"),
-    [
-        ("400Gbps, 5us", "allreduce", None),
-        ("10Gbps", "four_bits", None),
-        ("1Gbps", "two_bits", "late_updates"),
-        ("100Mbps, 25ms", "two_bits", "late_signs"),
-    ],
+    one_in(
+        2,
+        [
+            ("400Gbps, 5us", "allreduce", None),
+            ("10Gbps", "four_bits", None),
+            ("1Gbps", "two_bits", "late_updates"),
+            ("100Mbps, 25ms", "two_bits", "late_signs"),
+        ],
+    ),
 )
 def test_a_slower_link_needs_a_coarser_plan(
     monkeypatch: pytest.MonkeyPatch, network: str, autotuned: str, much_faster: str | None
@@ -136,6 +140,7 @@ def test_one_bad_task_does_not_decide_the_rank_of_a_plan(monkeypatch: pytest.Mon
     assert (best.spec, str(best.efficiency)) == ("late_updates", "0.90 (0.30 to 1.00)")
 
 
+@pytest.mark.slow
 def test_one_host_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch)
     assert rank(target("10Mbps")).alone_is_faster

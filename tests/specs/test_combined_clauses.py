@@ -79,7 +79,7 @@ def remaining_loss(line: str, iterations: int) -> float:
     return last / first
 
 
-@pytest.mark.parametrize("line", one_in(2, LINES))
+@pytest.mark.parametrize("line", one_in(7, LINES))
 def test_a_line_compiles_and_trains(line: str) -> None:
     checked = compiled(line)
     (use,) = checked.spec.uses
@@ -95,15 +95,18 @@ def test_the_task_needs_an_exchange() -> None:
 
 @pytest.mark.parametrize(
     "line",
-    [
-        "compress=8bit, topology=random_pairs, every=4, delay=async",
-        "compress=8bit, topology=ready_pairs(complete), every=geometric(4), delay=async",
-        "compress=8bit, topology=ring, every=geometric(2)",
-        "compress=bf16, topology=random_pairs",
-        "compress=fp16, topology=ring, delay=async",
-        "compress=3bit, topology=ring",
-        "compress=3bit",
-    ],
+    one_in(
+        4,
+        [
+            "compress=8bit, topology=random_pairs, every=4, delay=async",
+            "compress=8bit, topology=ready_pairs(complete), every=geometric(4), delay=async",
+            "compress=8bit, topology=ring, every=geometric(2)",
+            "compress=bf16, topology=random_pairs",
+            "compress=fp16, topology=ring, delay=async",
+            "compress=3bit, topology=ring",
+            "compress=3bit",
+        ],
+    ),
 )
 def test_further_lines_train(line: str) -> None:
     assert remaining_loss(line, 100) < 0.1

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 import torch
+from cases import one_in
 from pool import Pool
 
 import relaxc
@@ -90,6 +91,7 @@ def with_rare_tokens(rank: int, workers: int, spec: str, period: int, is_for_all
     return (means[STEPS - 1] - means[-1]) / (STEPS * RATE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("period", "is_for_all"), [(100, True), (20, False)], ids=["rare", "on one worker"])
 def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, period: int, is_for_all: bool) -> None:
     specs = ("relax with late_updates", "late_updates")
@@ -122,6 +124,7 @@ def test_rows_whose_second_moment_rounds_to_0_take_no_huge_steps(pool: Pool) -> 
     assert large == pytest.approx(2**0.5, rel=0.05) and large <= small < 1.5 * large
 
 
+@pytest.mark.slow
 def test_a_gradient_spike_does_not_stop_the_vocabulary(pool: Pool) -> None:
     assert min(pool.run(steps_of_rows, 2, 1000)[0]) > 0.05
 
@@ -150,7 +153,7 @@ def language_model_bytes(rank: int, workers: int, spec: str, kind: type, max_nor
     return relaxed.stats()["bytes_sent"] - relaxed.stats()["control_bytes"]
 
 
-@pytest.mark.parametrize("spec", ["late_updates", "late_signs"])
+@pytest.mark.parametrize("spec", one_in(2, ["late_updates", "late_signs"]))
 def test_clipping_costs_no_bytes(pool: Pool, spec: str) -> None:
     clipped, unclipped = (pool.run(language_model_bytes, 2, spec, torch.optim.AdamW, norm) for norm in (0.01, 1e9))
     assert clipped == unclipped

@@ -4,6 +4,7 @@ DDP compares the annotations of a hook with its own types, so this module doesn'
 """
 
 import loops
+import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
@@ -62,5 +63,6 @@ def compare(rank: int, _workers: int) -> None:
     loops.close(loops.weights(ours), loops.weights(theirs), 1e-9)
 
 
+@pytest.mark.slow
 def test_powersgd_follows_the_hook_of_torch(pool: Pool) -> None:
     pool.run(compare, 3)

@@ -35,12 +35,12 @@ def _values(case: Any) -> tuple[Any, ...]:
     return case if isinstance(case, tuple) else (case,)
 
 
-def one_in(n: int, cases: Sequence[T]) -> list[T]:
+def one_in(n: int, cases: Iterable[T]) -> list[T]:
     """Every n-th case; all of them when all cases run.
 
     If values alternate in `cases` with a period that has a common factor with `n`, some of them are never chosen.
     """
-    return list(cases if all_cases() else cases[::n])
+    return list(cases)[:: 1 if all_cases() else n]
 
 
 def some_of(cases: Iterable[T], *chosen: T) -> list[T]:

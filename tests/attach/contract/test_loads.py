@@ -9,7 +9,7 @@ from unittest.mock import patch
 import loops
 import pytest
 import torch
-from cases import pairs, some_of
+from cases import one_in, pairs, some_of
 from families import FAMILIES
 from pool import Pool
 
@@ -63,7 +63,7 @@ def write_first_weights(rank: int, _workers: int, spec: str, is_wrapped: bool) -
     relaxed.detach()
 
 
-@pytest.mark.parametrize(("spec", "is_wrapped"), pairs(SPECS, [False, True]))
+@pytest.mark.parametrize(("spec", "is_wrapped"), one_in(3, pairs(SPECS, [False, True])))
 def test_a_write_before_the_first_pass_gives_the_first_weights(pool: Pool, spec: str, is_wrapped: bool) -> None:
     pool.run(write_first_weights, 2, spec, is_wrapped)
 

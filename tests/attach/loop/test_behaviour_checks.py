@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from cases import one_in
 from log_lines import warned
 from pool import Pool
 from torch import nn
@@ -196,7 +197,7 @@ def reducing(rank: int, workers: int, family: str) -> list[str]:
     return with_habit(rank, family, lambda _model: dist.all_reduce(torch.ones(1)))
 
 
-@pytest.mark.parametrize("family", [*FAMILIES, "late_updates"])
+@pytest.mark.parametrize("family", one_in(3, [*FAMILIES, "late_updates"]))
 def test_a_collective_call_in_each_step_of_a_plan_that_need_not_wait(pool: Pool, family: str) -> None:
     first, second = pool.run(reducing, 2, family)
     assert ["dispatch_batches" in text for text in first] == [True] * (family not in {"exact", "compressed", "gossip"})

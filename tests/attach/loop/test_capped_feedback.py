@@ -48,6 +48,7 @@ def large_steps(rank: int, _workers: int, spec: str, has_scaler: bool = False) -
     return large
 
 
+@pytest.mark.slow
 @PLANS
 def test_clipped_spikes_give_as_many_large_steps_as_with_ddp(pool: Pool, spec: str, workers: int) -> None:
     assert pool.run(large_steps, workers, spec) == pool.run(large_steps, workers, DDP) == [list(SPIKES)] * workers
@@ -94,6 +95,7 @@ def test_a_small_loss_learns_beside_a_large_one(pool: Pool, spec: str, workers: 
     assert pool.run(small_loss, workers, spec)[0] < 1.5 * pool.run(small_loss, workers, DDP)[0]
 
 
+@pytest.mark.slow
 def test_without_the_cap_the_small_loss_learns_little(pool: Pool) -> None:
     assert pool.run(small_loss, 2, UNCAPPED)[0] > 5 * pool.run(small_loss, 2, DDP)[0]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import one_in
 from pool import Pool
 from torch import nn
 
@@ -73,6 +74,6 @@ def overflow(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("spec", MIXED)
+@pytest.mark.parametrize("spec", one_in(2, MIXED))
 def test_an_overflow_on_one_worker_skips_the_step_on_all(pool: Pool, spec: str) -> None:
     pool.run(overflow, 2, spec)

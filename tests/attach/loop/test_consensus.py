@@ -9,6 +9,7 @@ from unittest.mock import patch
 import loops
 import pytest
 import torch
+from cases import one_in
 from log_lines import warned
 from pool import Pool
 from torch import nn
@@ -68,7 +69,7 @@ def averaged(rank: int, workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("spec", [CHOCO, MIXED, loops.EXACT, "relax with local_sgd { period = 2 }"])
+@pytest.mark.parametrize("spec", one_in(2, [CHOCO, MIXED, loops.EXACT, "relax with local_sgd { period = 2 }"]))
 def test_weights_are_averaged_and_restored(pool: Pool, spec: str, workers: int) -> None:
     pool.run(averaged, workers, spec)
 

@@ -84,7 +84,7 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("name", SPECS)
+@pytest.mark.parametrize("name", one_in(2, SPECS))
 def test_an_exchange_starts_before_the_first_layer_has_its_gradient(pool: Pool, name: str) -> None:
     """With one_bit_adam this holds only during the warm-up."""
     pool.run(starts_in_backward, 2, name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import one_in
 from families import FAMILIES
 from pool import Pool
 
@@ -35,6 +36,6 @@ def kept(rank: int, workers: int, family: str) -> None:
     loops.same(trained(rank, workers, family, restarts=True), trained(rank, workers, family, restarts=False))
 
 
-@pytest.mark.parametrize("family", SYNCHRONOUS)
+@pytest.mark.parametrize("family", one_in(3, SYNCHRONOUS))
 def test_a_kept_state_has_an_equal_shared_part_and_restarts_with_the_same_bits(pool: Pool, family: str) -> None:
     pool.run(kept, 2, family)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
+from cases import one_in
 from log_lines import warned
 from matrix_specs import LOWRANK
 from pool import Pool
@@ -48,7 +49,7 @@ def overflow(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("workers", one_in(2, [2, 3]))
 @pytest.mark.parametrize("spec", SPECS)
 def test_inf_on_one_worker_skips_the_step_on_all(pool: Pool, spec: str, workers: int) -> None:
     pool.run(overflow, workers, spec)
@@ -117,7 +118,7 @@ def rescaled(rank: int, workers: int, spec: str) -> None:
     loops.same(*results)
 
 
-@pytest.mark.parametrize("spec", [*SPECS[:4], loops.EVERYTHING])
+@pytest.mark.parametrize("spec", one_in(2, [*SPECS[:4], loops.EVERYTHING]))
 def test_residuals_and_delayed_gradients_follow_the_scale(pool: Pool, spec: str) -> None:
     pool.run(rescaled, 2, spec)
 
@@ -182,7 +183,9 @@ def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str,
 @pytest.mark.parametrize(("where", "value"), [("loss", torch.inf), ("head", torch.inf), ("head", torch.nan)])
 @pytest.mark.parametrize(
     "spec",
-    ["allreduce", "four_bits", "compress=4bit,delay=1", loops.partly_late("0.*"), "late_updates", "dpsgd", "dgc"],
+    one_in(
+        3, ["allreduce", "four_bits", "compress=4bit,delay=1", loops.partly_late("0.*"), "late_updates", "dpsgd", "dgc"]
+    ),
 )
 def test_clipping_does_not_carry_an_overflow_into_the_step_of_another_optimizer(
     pool: Pool, spec: str, where: str, value: float

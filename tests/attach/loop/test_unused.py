@@ -5,7 +5,7 @@ from __future__ import annotations
 import loops
 import pytest
 import torch
-from cases import pairs
+from cases import one_in, pairs
 from pool import Pool
 from torch import nn
 
@@ -56,7 +56,7 @@ def own_branch(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize(("spec", "workers"), pairs(SPECS, [2, 3]))
+@pytest.mark.parametrize(("spec", "workers"), one_in(2, pairs(SPECS, [2, 3])))
 def test_unused_on_some_workers_only(pool: Pool, spec: str, workers: int) -> None:
     pool.run(own_branch, workers, spec)
 

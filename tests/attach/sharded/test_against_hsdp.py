@@ -161,6 +161,7 @@ def with_penalty(_rank: int, _workers: int) -> None:
     loops.close(sharded.train(setting, mesh, "relax gradients"), sharded.train(setting, mesh, None), tolerance=1e-5)
 
 
+@pytest.mark.slow
 def test_a_loss_may_have_a_penalty_on_the_sharded_weights(pool: Pool) -> None:
     pool.run(with_penalty, 4)
 

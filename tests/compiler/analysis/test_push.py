@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cases import one_in
 from random_programs import check_agreement
 from verified_programs import to_program
 
@@ -91,7 +92,7 @@ def test_value_and_mass_are_applied_together() -> None:
 
 
 @pytest.mark.parametrize("spec", ["sgp", "osgp { late = 3 }", "osgp { topology = exponential }"])
-@pytest.mark.parametrize(("workers", "dtype"), [(1, "f64"), (2, "bf16"), (5, "f32")])
+@pytest.mark.parametrize(("workers", "dtype"), one_in(2, [(1, "f64"), (2, "bf16"), (5, "f32")]))
 def test_paths_compute_what_the_interpreter_computes(spec: str, workers: int, dtype: str) -> None:
     check_agreement(program(f"relax with {spec}"), workers, 3, dtype)
 

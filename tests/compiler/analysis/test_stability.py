@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from cases import pairs
+from cases import one_in, pairs
 from unchecked_programs import lower
 
 from relaxc.compiler import pipeline
@@ -82,7 +82,7 @@ def d2_alone(eigenvalue: float) -> float:
     return max(abs(np.roots([1, -2 * eigenvalue, eigenvalue])))
 
 
-@pytest.mark.parametrize(("n", "name"), pairs(range(2, 33), ["ring", "star", "complete", "chain"]))
+@pytest.mark.parametrize(("n", "name"), one_in(3, pairs(range(2, 33), ["ring", "star", "complete", "chain"])))
 def test_d2_converges_if_the_eigenvalues_of_the_topology_are_above_the_bound(name: str, n: int) -> None:
     for value in np.linalg.eigvalsh(matrix(Topology(name), n, 0, 0))[:-1]:
         largest, found = d2_alone(value), stability(body(D2), float(value))

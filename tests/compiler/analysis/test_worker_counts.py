@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cases import one_in
 
 from relaxc.cli import main
 from relaxc.compiler import pipeline
@@ -40,7 +41,7 @@ def diagnostics(text: str, *workers: int) -> tuple[Diagnostic, ...]:
         return error.diagnostics
 
 
-@pytest.mark.parametrize("name", library.specs())
+@pytest.mark.parametrize("name", one_in(3, library.specs()))
 def test_shipped_specs_have_no_warnings_for_any_number_of_workers(name: str) -> None:
     spec = library.spec(name)
     assert spec is not None

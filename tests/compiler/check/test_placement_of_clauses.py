@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from cases import one_in
 
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
@@ -141,7 +142,7 @@ def test_these_tests_have_each_clause() -> None:
     }
 
 
-@pytest.mark.parametrize("target", BUILTIN_STATEMENTS)
+@pytest.mark.parametrize("target", one_in(4, BUILTIN_STATEMENTS))
 def test_each_clause_compiles_in_a_statement_or_gets_offers_that_compile(target: str) -> None:
     for clause in CLAUSES:
         clauses = clause if clause.startswith("compress") else f"compress = 8bit, {clause}"

@@ -58,7 +58,7 @@ def test_a_shared_kernel_names_all_its_statements() -> None:
     assert [line.partition(",")[0] for line in combine] == ["weight = mean(weight", "weight += mean(grad"]
 
 
-@pytest.mark.parametrize("name", ["sparseloco", *one_in(4, library.specs())])
+@pytest.mark.parametrize("name", ["sparseloco", *one_in(12, library.specs())])
 def test_each_kernel_of_a_spec_of_the_library_has_a_statement(name: str) -> None:
     sources = sources_of(name)
     for source in (sources.kernels, sources.cuda):

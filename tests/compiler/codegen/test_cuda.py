@@ -6,6 +6,7 @@ from dataclasses import replace
 import jinja2
 import manual_codecs as codecs
 import pytest
+from cases import one_in
 from kernel_cases import FUSED_KERNELS, MEAN, MIX, PLAIN, ROUTES, SELECTING, by_routes, of_specs
 from launch_sizes import blocks_of, message_bytes
 
@@ -75,6 +76,7 @@ def test_an_operation_without_a_template_is_an_error():
         emit_cuda([made])
 
 
+@pytest.mark.slow
 def test_the_source_has_no_contraction_and_no_host_synchronization():
     text = emit_cuda(of_specs(("f32",)))[0]
     assert "fma" not in text
@@ -137,7 +139,7 @@ def test_a_selection_has_a_whole_warp_even_for_a_short_block():
     assert (made.groups, made.threads) == (1, 32)
 
 
-@pytest.mark.parametrize("codec", [*PLAIN, *SELECTING], ids=lambda c: c.text)
+@pytest.mark.parametrize("codec", one_in(2, [*PLAIN, *SELECTING]), ids=lambda c: c.text)
 @pytest.mark.parametrize("dtype", ["f32", "f64"])
 def test_message_sizes_equal_those_of_the_layout(codec, dtype):
     made, real = launch(kernel(codec, KEEP, dtype)), 8 if dtype == "f64" else 4

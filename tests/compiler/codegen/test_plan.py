@@ -64,7 +64,7 @@ def mixing(codec=None, **changes) -> PathBody:
     return replace(made, fused_kernels=(sends, receives), paths=(line(("deferred", ())),), **changes)
 
 
-@pytest.mark.parametrize("name", one_in(4, SPECS))
+@pytest.mark.parametrize("name", one_in(9, SPECS))
 def test_manifests_can_be_read_again(name):
     path = folder("specs") / f"{name}.relax"
     typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ SPECS = sorted(HERE.glob("*.relax"))
 EXPECTED = re.compile(r"# (error|warning): ((?:\[RX\d{4}\] ?)+)")
 
 
+@cache
 def diagnostics_of(path: Path) -> tuple[Diagnostic, ...]:
     source = Source(path.name, Source.read(path).text)
     try:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import product
 
 import pytest
+from cases import one_in
 
 from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
@@ -39,7 +40,7 @@ def variables(body: tuple[tree.Statement, ...]) -> Iterator[str]:
         yield from variables(nested_statements(statement))
 
 
-@pytest.mark.parametrize("name", [name for name in library.specs() if library.is_algorithm(name)])
+@pytest.mark.parametrize("name", one_in(3, [name for name in library.specs() if library.is_algorithm(name)]))
 def test_the_variables_of_the_library_are_not_named(name: str) -> None:
     file = library.spec(name)
     assert file is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from cases import one_in
 from unchecked_programs import lower
 from verified_programs import to_program
 
@@ -66,7 +67,7 @@ def test_the_program_of_a_statement(spec: str) -> None:
     assert printed == f"# governs every parameter\nalgorithm body0() {{\n{EXPANSIONS[spec]}}}\n"
 
 
-@pytest.mark.parametrize("name", library.specs())
+@pytest.mark.parametrize("name", one_in(4, library.specs()))
 def test_a_printed_program_can_be_parsed(name: str) -> None:
     """The program of the printed text is printed in the same way. The text has no definitions of codecs."""
     spec = library.spec(name)

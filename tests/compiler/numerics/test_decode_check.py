@@ -11,6 +11,7 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
+from cases import one_in
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, decode_reference, encode, passes_check
@@ -47,7 +48,7 @@ def test_blocks_near_the_reference_pass_the_check(bits: int, dtype: Any) -> None
         assert np.abs(decode(codec, message, x.size, dtype, y) - x).max() <= UNIT * 1.01
 
 
-@pytest.mark.parametrize("apart", [0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30])
+@pytest.mark.parametrize("apart", one_in(2, [0.13, 0.256, 0.3, 1.0, 7.7, 65.536, 1e3, 1e9, 1e30]))
 def test_wrongly_decoded_blocks_fail_the_check(apart: float) -> None:
     """The seeds are fixed, because a search would sooner or later find a collision of the 2-byte checksum."""
     for seed, case in enumerate(itertools.product([1, 7, BLOCK + 1, 3 * BLOCK], [1, 2, 30, 600], [False, True])):

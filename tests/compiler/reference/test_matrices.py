@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from cases import one_in
 from matrix_specs import LOWRANK, MATRIX_SPECS
 from reference_runs import program_of
 
@@ -116,7 +117,7 @@ def test_the_host_reads_no_value_of_a_device(function: str) -> None:
     compute(function, [torch.empty(4, 4, device="meta")], torch.empty(4, 4, device="meta"), 1)
 
 
-@pytest.mark.parametrize("name", MATRIX_SPECS)
+@pytest.mark.parametrize("name", one_in(4, MATRIX_SPECS))
 def test_the_vectorized_interpreter_has_the_same_bits(name: str) -> None:
     text = MATRIX_SPECS[name].replace("lr *", "0.1 *")
     weights = drawn(99)[0]
@@ -204,7 +205,7 @@ def test_no_factor_stays_zero_after_gradients_of_a_lower_rank(function: str, fir
     np.testing.assert_allclose(results[-1], matrix.ravel(), atol=1e-9)
 
 
-@pytest.mark.parametrize("name", ["lowrank", "quantized", "in place"])
+@pytest.mark.parametrize("name", one_in(2, ["lowrank", "quantized", "in place"]))
 @pytest.mark.parametrize("worst", [np.nan, np.inf])
 def test_an_overflow_reaches_all_workers_and_no_state(name: str, worst: float) -> None:
     running = Interpreter(program_of(MATRIX_SPECS[name]), PARAMETERS, WORKERS)

@@ -72,7 +72,7 @@ def same(program: Program, workers: int, iterations: int = ITERATIONS) -> None:
                     assert np.asarray(value).tobytes() == found.tobytes(), f"{name} of {p.name} in {iteration}"
 
 
-@pytest.mark.parametrize("path", one_in(6, SPECS), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", one_in(14, SPECS), ids=lambda path: path.stem)
 def test_every_spec(path: Any) -> None:
     program = program_of(path.read_text())
     if runs_in_lockstep(program):

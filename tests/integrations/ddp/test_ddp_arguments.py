@@ -236,7 +236,7 @@ def cases() -> list[tuple[str, str, str]]:
     """Return the hard pairs in all ways, and a few others in one way each. --all adds each pair in two ways."""
     hard = [(*pair, way) for pair in HARD_PAIRS for way in WAYS]
     each_pair = round_robin(PAIRS, list(WAYS), 2) if all_cases() else []
-    return list(dict.fromkeys(hard + round_robin(PAIRS[::11], list(WAYS)) + each_pair))
+    return list(dict.fromkeys(hard + round_robin(PAIRS[::31], list(WAYS)) + each_pair))
 
 
 @pytest.mark.parametrize(("first", "second", "way"), cases())

@@ -114,6 +114,7 @@ def without_a_trace(rank: int, _workers: int, spec: str, wraps: bool) -> tuple[s
     return order, [line for line in lines if "step 2" in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "wraps"),
     some_of(
@@ -254,6 +255,7 @@ def resumed(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), loops.weights(whole))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", some_of([loops.CODED, "compress=4bit,delay=1", "late_updates"], loops.CODED))
 def test_a_resume_with_another_order_gives_the_same_bits(pool: Pool, spec: str) -> None:
     pool.run(resumed, 2, spec)
@@ -320,6 +322,7 @@ def compiled_graphs(rank: int, _workers: int, outside: bool) -> list[int]:
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outside", [True, False])
 def test_torch_compile_cuts_its_graph_as_under_ddp(pool: Pool, outside: bool) -> None:
     assert pool.run(compiled_graphs, 1, outside) == [[3, 3]]

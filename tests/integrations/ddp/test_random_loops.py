@@ -17,7 +17,7 @@ import loops
 import pytest
 import torch
 from autotuning import FAST_LINK, SLOW_LINK, in_order
-from cases import short_or_full
+from cases import one_in, short_or_full
 from pool import Pool
 from simulated_link import TORCH, Link, simulated_link
 from torch import nn
@@ -350,7 +350,7 @@ LOCAL = ["late_updates", ROUNDS]
 APPLIED_ONCE = ["four_bits", "compress=4bit,delay=1", *LOCAL]
 
 
-@pytest.mark.parametrize(("number", "spec"), list(enumerate(APPLIED_ONCE)))
+@pytest.mark.parametrize(("number", "spec"), one_in(2, list(enumerate(APPLIED_ONCE))))
 def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
     count = short_or_full(2, 30)
     for seed in range(number * count, (number + 1) * count):
@@ -437,7 +437,7 @@ def across_switches(rank: int, workers: int, kind: str, seed: int) -> None:
     assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
 
 
-@pytest.mark.parametrize(("number", "kind"), list(enumerate(DDP_OPTIONS)))
+@pytest.mark.parametrize(("number", "kind"), one_in(4, list(enumerate(DDP_OPTIONS))))
 def test_in_automatic_mode_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
     pool: Pool, number: int, kind: str
 ) -> None:

@@ -77,6 +77,7 @@ def test_the_newest_fitting_cubin_is_chosen(
     assert cuda_kernels.newest_compatible(carried, capability) == taken
 
 
+@pytest.mark.slow
 def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = compiled(Targets(False, ("sm_80",)))
     assert plan.folder is not None
@@ -87,6 +88,7 @@ def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.Mon
     assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f32"], (12, 0)) == made
 
 
+@pytest.mark.slow
 def test_a_cubin_has_only_the_kernels_of_the_dtypes_that_are_asked_for() -> None:
     """The plan is for no particular model. One cubin is built with the plan, and one for a newer GPU afterwards."""
     checked = pipeline.to_checked(pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {}))

@@ -10,7 +10,7 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cases import all_cases
+from cases import all_cases, one_in
 from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, Emulated, LaunchConfig, call, compiled, emulated
 from kernel_calls import Part
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
@@ -89,7 +89,7 @@ def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("written", "feedback"),
-    [("quadratic", {"is_capped": True}), ("two_means(64)", {}), ("mxfp4", {}), ("nf4", {}), ("", {})],
+    one_in(4, [("quadratic", {"is_capped": True}), ("two_means(64)", {}), ("mxfp4", {}), ("nf4", {}), ("", {})]),
 )
 def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any], tmp_path: Path) -> None:
     codec = codec_of(written) if written else table_codec()

@@ -165,6 +165,7 @@ def test_an_unknown_architecture(own_cache: Path) -> None:
         assert "sm_80" in (error.help or "") and "sm_100" in (error.help or "")
 
 
+@pytest.mark.slow
 def test_the_nvrtc_of_the_pinned_torch_compiles_in_a_process_without_torch(tmp_path: Path) -> None:
     """constraints.txt pins this NVRTC, so the test also has it with a build of torch for the CPU."""
     check_compiling_without_torch(sys.executable, os.environ, tmp_path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from cases import one_in
 
 from relaxc.compiler import pipeline
 from relaxc.plan.enums import ActionKind
@@ -24,7 +25,7 @@ def manifest_of(spec: str) -> Manifest:
     return pipeline.manifest_of(pipeline.read_spec(spec), {}, spec)
 
 
-@pytest.mark.parametrize("spec", DEFAULT_PLANS)
+@pytest.mark.parametrize("spec", one_in(3, DEFAULT_PLANS))
 @pytest.mark.parametrize("names", ["a" * 8 + "b" * 8, "abcabc", "aaaabb"])
 def test_no_process_forwards_anything(spec: str, names: str) -> None:
     """A process sends its gradients to their owners, its slice's messages to other hosts, and its slice's result."""
@@ -55,7 +56,7 @@ def test_no_process_forwards_anything(spec: str, names: str) -> None:
     assert messages[ActionKind.SEND] == messages[ActionKind.RECEIVE]
 
 
-@pytest.mark.parametrize("spec", DEFAULT_PLANS)
+@pytest.mark.parametrize("spec", one_in(3, DEFAULT_PLANS))
 @pytest.mark.parametrize("hosts", [2, 4, 16])
 @pytest.mark.parametrize(("per_host", "limit"), [(1, 3.5), (8, 1.0)])
 def test_the_memory_that_a_default_plan_adds_to_gpt2(spec: str, hosts: int, per_host: int, limit: float) -> None:

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from cases import one_in
 
-from relaxc.compiler import pipeline
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
 from relaxc.plan.schedule.memory_use import count_memory
 from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.predict.ranking import manifest_of
 
 MODEL = [Parameter(0, "a", (700, 1000), "f32"), Parameter(1, "b", (30, 50), "f32")]
 
 
 def messages(spec: str, hosts: int, per_host: int, kind: ActionKind) -> Counter[tuple[int, int, int, int, int]]:
     """Count the messages of all processes by sender, receiver, the phase in which they are sent, tag and bytes."""
-    manifest, found = pipeline.manifest_of(pipeline.read_spec(spec), {}, spec), Counter()
+    manifest, found = manifest_of(spec), Counter()
     for rank in range(hosts * per_host):
         workers = planned_workers(manifest, hosts * per_host, per_host, rank=rank)
         buckets = schedule_plan(manifest, MODEL, workers.count, workers.index).buckets
@@ -30,8 +31,8 @@ def messages(spec: str, hosts: int, per_host: int, kind: ActionKind) -> Counter[
     return found
 
 
-@pytest.mark.parametrize("spec", ["compress=4bit,delay=1", "late_updates", "late_signs"])
-@pytest.mark.parametrize(("hosts", "per_host"), [(2, 4), (2, 8), (3, 2)])
+@pytest.mark.parametrize("spec", ["compress=4bit, delay=1", "late_updates", "late_signs"])
+@pytest.mark.parametrize(("hosts", "per_host"), one_in(2, [(2, 4), (2, 8), (3, 2)]))
 def test_a_host_sends_the_bytes_of_one_worker(spec: str, hosts: int, per_host: int) -> None:
     def between_hosts(size: int) -> int:
         sent = messages(spec, hosts, size, ActionKind.SEND)
@@ -43,6 +44,6 @@ def test_a_host_sends_the_bytes_of_one_worker(spec: str, hosts: int, per_host: i
 
 def test_the_memory_of_a_follower_includes_the_messages_that_it_encodes() -> None:
     """Among three hosts, a leader receives the results into the memory of its messages. A follower keeps both."""
-    manifest = pipeline.manifest_of(pipeline.read_spec("late_updates"), {}, "spec")
+    manifest = manifest_of("late_updates")
     leader, follower = (count_memory(manifest, MODEL, 3, 0, Placement.of_size(6, 2, rank)) for rank in (0, 1))
     assert leader == count_memory(manifest, MODEL, 3) and follower.in_flight > leader.in_flight

@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import mean
 
 import pytest
+from cases import one_in
 
 from relaxc.compiler import pipeline
 from relaxc.plan.parameters import Parameter
@@ -17,17 +18,20 @@ WORKERS = 6
 
 @pytest.mark.parametrize(
     "spec",
-    [
-        "relax gradients { compress = 8bit }",
-        "relax weights { topology = hierarchy(ring, inner = 2) }",
-        "relax gradients { compress = topk(1%) }",
-        "relax weights { topology = star }",
-        "relax weights { topology = chain, compress = modulo(8bit) }",
-        "one_bit_adam",
-        "powersgd",
-        "late_updates",
-        "sgp",
-    ],
+    one_in(
+        3,
+        [
+            "relax gradients { compress = 8bit }",
+            "relax weights { topology = hierarchy(ring, inner = 2) }",
+            "relax gradients { compress = topk(1%) }",
+            "relax weights { topology = star }",
+            "relax weights { topology = chain, compress = modulo(8bit) }",
+            "one_bit_adam",
+            "powersgd",
+            "late_updates",
+            "sgp",
+        ],
+    ),
 )
 def test_any_rank_gives_the_mean_of_the_schedules_of_all_ranks(spec: str) -> None:
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "spec")

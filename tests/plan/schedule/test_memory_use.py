@@ -53,7 +53,7 @@ def test_the_model_is_gpt2() -> None:
     assert (len(GPT2), sum(p.elements for p in GPT2)) == (148, 124_439_808)
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs(one_in(4, list(library.specs())), (2, 8, 4)))
+@pytest.mark.parametrize(("name", "workers"), pairs(one_in(8, library.specs()), (2, 8, 4)))
 def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(name: str, workers: int) -> None:
     _states, _in_flight, saved, workspace, _total = count(name, workers)
     assert workspace <= 2 or name in WHOLE_TENSORS

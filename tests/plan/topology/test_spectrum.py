@@ -6,7 +6,7 @@ from math import ceil, cos, log2, pi
 
 import numpy as np
 import pytest
-from cases import pairs
+from cases import one_in, pairs
 
 from relaxc.plan.topology.mixing import connected, matrix, smallest_eigenvalue, spectral_gap
 from relaxc.plan.topology.topology import Topology
@@ -119,7 +119,7 @@ def test_smallest_eigenvalue_of_changing_and_directed_topologies():
 @pytest.mark.parametrize(
     "name", ["ring", "chain", "star", "complete", "exponential", "one_peer_exponential", "shift_one", "random_pairs"]
 )
-@pytest.mark.parametrize("n", [*range(1, 18), 64])
+@pytest.mark.parametrize("n", one_in(3, [*range(1, 18), 64]))
 def test_connected_over_a_period(name, n):
     assert connected(Topology(name), n)
     assert connected(Topology("shuffled", (Topology(name),)), n)

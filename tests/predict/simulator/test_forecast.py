@@ -244,7 +244,7 @@ def test_a_single_worker_has_no_exposed_exchange() -> None:
 LIBRARY = sorted(path.stem for path in folder("specs").glob("*.relax"))
 
 
-@pytest.mark.parametrize("name", one_in(4, LIBRARY))
+@pytest.mark.parametrize("name", one_in(9, LIBRARY))
 def test_every_shipped_spec_can_be_predicted(name: str) -> None:
     found = predict(manifest_of(name), profile_of([5000, 300, 64]), network_with(1e-6, 1e-4), 4, cores=1)
     assert found.iteration >= 3.0 - 1e-6

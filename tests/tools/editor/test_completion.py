@@ -72,6 +72,7 @@ def test_some_words_of_a_place(text: str, offered: set[str], left_out: set[str])
     assert offered <= words(text) and not left_out & words(text)
 
 
+@pytest.mark.slow
 def test_each_beginning_of_a_spec_has_diagnostics_and_completions() -> None:
     """The texts are the states of a file while somebody types it."""
     text = (

@@ -56,7 +56,7 @@ def mean_weights(lives: list[Life]) -> list[torch.Tensor]:
     return [sum(each) / len(lives) for each in zip(*(weights for _, weights, _ in lives), strict=True)]
 
 
-@pytest.mark.parametrize(("family", "loads_late"), pairs(SYNCHRONOUS, [False, True]))
+@pytest.mark.parametrize(("family", "loads_late"), one_in(2, pairs(SYNCHRONOUS, [False, True])))
 def test_ranks_that_each_save_resume_with_the_same_bits(
     pool: Pool, tmp_path: Path, family: str, loads_late: bool
 ) -> None:
@@ -74,7 +74,7 @@ def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:
     loops.same(resumed[0][1], whole[0][1])
 
 
-@pytest.mark.parametrize(("family", "workers"), pairs(FAMILIES, some_of([2, 3, 1], 2)))
+@pytest.mark.parametrize(("family", "workers"), one_in(2, pairs(FAMILIES, some_of([2, 3, 1], 2))))
 def test_any_number_of_ranks_resumes_from_the_file_of_rank_0(
     pool: Pool, tmp_path: Path, family: str, workers: int
 ) -> None:

@@ -142,7 +142,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    with_worker_counts([*LIBRARY, *VARIANTS], fast=["bf16", "four_bits", "two_bits", *list(VARIANTS)[::9]]),
+    with_worker_counts([*LIBRARY, *VARIANTS], fast=["bf16", "two_bits", "two_means", "topk"]),
 )
 def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec = text_of(name)

@@ -415,17 +415,7 @@ def only_encoded(spec: str) -> bool:
     ("name", "workers"),
     with_worker_counts(
         [*LIBRARY, *OTHERS],
-        fast=[
-            "choco",
-            "delayed_sgd",
-            "dpsgd",
-            "late_updates",
-            "diloco",
-            "compensated delay",
-            "streaming_diloco",
-            "two bodies",
-            "extremes",
-        ],
+        fast=["choco", "late_updates", "dpsgd", "compensated delay", "two bodies"],
     ),
 )
 def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:

@@ -14,6 +14,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from cases import one_in
 from pool import Pool
 from waiting import until, while_waiting
 
@@ -185,7 +186,7 @@ def sent(rank: int, workers: int, spec: str) -> None:
     assert metrics["bytes_share"] == pytest.approx(measured / (6 * (written() - before)), rel=0.02)
 
 
-@pytest.mark.parametrize("spec", FAMILIES)
+@pytest.mark.parametrize("spec", one_in(3, FAMILIES))
 def test_all_bytes_that_leave_the_process_are_counted(pool: Pool, spec: str) -> None:
     pool.run(sent, 3, spec)
 
