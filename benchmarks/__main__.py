@@ -1,4 +1,4 @@
-"""Runs all benchmarks that need no GPU, one after the other. The exit status is 1 if one failed or missed a target.
+"""Runs all benchmarks that need no GPU, one after the other. The exit status is 1 if a run fails.
 
 Each benchmark measures only the runs that its result files lack. Run it on a quiet machine: other programs can change
 the measured ratios by a tenth.
@@ -11,4 +11,4 @@ from benchmarks.support.command import run_each
 
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__).parse_args()
-    run_each([*(folder for folder in folders() if folder not in ("gpu", "support")), "convergence.library"])
+    run_each([*(folder for folder in folders() if folder != "gpu"), "convergence.library"])

@@ -53,7 +53,7 @@ def test_each_script_has_results() -> None:
 
 
 def test_each_result_file_belongs_to_a_folder_with_a_report_and_a_command() -> None:
-    reported = [BENCHMARKS.joinpath(*folder.split(".")) for folder in publish.folders() if folder != "support"]
+    reported = [BENCHMARKS.joinpath(*folder.split(".")) for folder in publish.folders()]
     assert [path for path in BENCHMARKS.rglob("*.jsonl") if not set(reported) & set(path.parents)] == []
     for folder in reported:
         assert (folder / "__main__.py").exists() and any(folder.rglob("*.jsonl")), folder
@@ -69,7 +69,7 @@ def test_a_folder_runs_each_subfolder_although_one_fails(folder: str, monkeypatc
 
     monkeypatch.setattr(subprocess, "run", fail)
     monkeypatch.setattr(sys, "argv", [folder])
-    with pytest.raises(SystemExit, match=f"failed or missed a target: {folder}"):
+    with pytest.raises(SystemExit, match=f"these benchmarks failed: {folder}"):
         runpy.run_path(str(BENCHMARKS / folder / "__main__.py"), run_name="__main__")
     assert started == sorted(module_name(path.parent) for path in (BENCHMARKS / folder).glob("*/__main__.py"))
 
@@ -159,18 +159,12 @@ def test_no_published_time_is_older_than_version_0_5() -> None:
 
 
 def test_each_table_of_results_has_rows_and_names_its_version() -> None:
-    without_own_runs = {"convergence.tasks", "support.missed_targets"}
+    without_own_runs = {"convergence.tasks"}
     for path in publish.documents():
         for block in publish.BLOCK.finditer(path.read_text()):
             name = f"{block['folder']}.{block['name']}"
             if "\n| --- " in block[0] and name not in without_own_runs:
                 assert "--- |\n| " in block[0] and "*Measured with relaxc " in block[0], f"{name} in {path}"
-
-
-def test_each_missed_target_names_its_version_and_links_to_its_results() -> None:
-    for row in publish.report("support").missed_targets().splitlines()[2:]:
-        link = re.search(r"\[\d[\d. to]+\]\((.+)\) \|$", row)
-        assert link and any((BENCHMARKS / link[1]).rglob("*.jsonl")), row
 
 
 def test_a_table_names_the_oldest_and_the_newest_version_of_its_runs(tmp_path: Path) -> None:

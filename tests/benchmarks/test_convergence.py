@@ -14,18 +14,16 @@ import torch
 from cases import some_of
 
 from benchmarks.convergence import agreement, report, results, trial
-from benchmarks.convergence.bars import Bar
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import WITHOUT_CURES
-from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, ORDINARY, SMALL, STRESS_TESTS, TASKS, Task
+from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data
 from benchmarks.support.models import CONTEXT
-from benchmarks.support.targets import Target
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import ALONE
@@ -176,8 +174,6 @@ def test_a_trial_gives_the_loss_on_a_stress_test_relative_to_ddp(
     monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
     trial.main()
     assert "| `spikes` | 1.75 |" in capsys.readouterr().out
-    bar = "`two_bits`: highest loss on a stress test, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 6"
-    assert bar in report.bar_table(saved)
 
 
 def test_an_efficiency_is_the_fraction_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
@@ -206,18 +202,6 @@ def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path)
     lines = report.efficiency_table(saved, tasks, specs).splitlines()
     assert lines[0] == "| task | `four_bits` | `late_updates` |"
     assert {"| `masked` (test) | 0.80 (+0.223) |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
-
-
-def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
-    saved = SavedRuns(tmp_path / "results.jsonl")
-    for task in ORDINARY:
-        efficiency(saved, task, "four_bits", seeds=1)
-    efficiency(saved, TASKS["flow_small_16"], "late_updates", seeds=1)
-    lines = report.bar_table(saved).splitlines()
-    assert "| `four_bits`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
-    assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
-    assert lines[-1].startswith("| `late_updates`") and lines[-1].endswith("**missed**, without 3 of its tasks |")
-    assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
 
 
 def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

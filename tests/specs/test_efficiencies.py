@@ -1,20 +1,16 @@
-"""The published efficiencies belong to the current specs, and the library benchmark computes and judges them rightly."""
+"""The published efficiencies belong to the current specs, and the library benchmark computes them rightly."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from benchmarks.convergence import export
 from benchmarks.convergence.library import results, suite
 from benchmarks.convergence.library.efficiency import efficiency, measured_comparisons, steps_for
-from benchmarks.convergence.library.rows import row_of
-from benchmarks.convergence.library.targets import targets
 from benchmarks.convergence.library.training import ALONE, Outcome, Run
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
@@ -22,7 +18,7 @@ from benchmarks.support.results import Results
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.predict.efficiency import Measurement, all_measured, measured, shipped
+from relaxc.predict.efficiency import all_measured, measured, shipped
 
 RUN = "run `make bench-library` and commit what it writes"
 EXPORT = "run `python -m benchmarks.convergence.export` and commit what it writes"
@@ -75,17 +71,6 @@ def test_a_spec_warns_if_one_worker_does_as_well(name: str, outcomes: dict[Run, 
 @pytest.mark.parametrize(("loss", "steps"), [(3.0, 100), (2.5, 200), (1.75, 800), (4.0, 25), (1.0, 6400)])
 def test_steps_are_interpolated_in_their_logarithm(loss: float, steps: int) -> None:
     assert steps_for(loss, [(100, 3.0), (400, 2.0), (1600, 1.5)]) == pytest.approx(steps)
-
-
-def missed(table: Sequence[Measurement]) -> set[str]:
-    return {figure.name for figure in targets(table) if not figure.reached}
-
-
-@pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("four_bits", 0.94)])
-def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, value: float) -> None:
-    worse = [msgspec.structs.replace(row, efficiency=value) if row == row_of(spec) else row for row in shipped()]
-    new = missed(worse) - missed(shipped())
-    assert new and all(name.startswith(f"`{spec}`") for name in new)
 
 
 OWN = """

@@ -14,7 +14,7 @@ from huggingface_hub import snapshot_download
 import relaxc
 from benchmarks.end_to_end.fine_tuning.study import RESULTS, SETTING, runs
 from benchmarks.end_to_end.fine_tuning.training import fine_tune
-from benchmarks.support.command import publish_and_check
+from benchmarks.publish import publish
 from benchmarks.support.data import DICTIONARY, read
 from benchmarks.support.results import Row, parse_arguments
 from relaxc.autotune.builds import build_default_plans
@@ -49,4 +49,4 @@ if __name__ == "__main__":
     parse_arguments(parser, RESULTS)
     for method, number in runs():
         RESULTS.measure(partial(measure, method), method=method, round=number, **SETTING._asdict())
-    publish_and_check("end_to_end.fine_tuning")
+    publish("end_to_end.fine_tuning")

@@ -12,7 +12,7 @@ DEFAULT, LOW_RANK, LATE_UPDATES = WITH_RELAXC = (
     "relaxc run --spec late_updates",
 )
 POWERSGD, ALONE, FP16_HOOK = RIVALS = ("DDP with the PowerSGD hook", "one host alone", "DDP with the fp16 hook")
-"""The baselines that the default should beat."""
+"""The baselines besides DDP."""
 DDP = "DDP"
 METHODS = (*WITH_RELAXC, *RIVALS, DDP)
 METHODS_BY_ROUND = (
