@@ -1,18 +1,19 @@
 """Turns held-out losses into efficiencies: the steps that DDP needs for a plan's loss, divided by the plan's steps."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count, pairwise
 from statistics import fmean, stdev
 
-from benchmarks.convergence.library.efficiency import steps_for
 from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.tasks import WITH_EFFICIENCY, Task
 from benchmarks.convergence.training import Run
 from relaxc.compiler import pipeline
 from relaxc.model.profile import estimated_profile
+from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.predict.efficiency import ALONE
 from relaxc.predict.ranking import manifest_of
@@ -39,6 +40,17 @@ class Efficiency:
     def __str__(self) -> str:
         error = "" if self.error is None else f" ± {self.error:.2f}"
         return f"{self.value:.2f}{error} ({self.excess:+.3f})"
+
+
+def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
+    """Return the steps in which DDP reaches a loss.
+
+    `scale` has pairs of steps and losses, the shortest run first. The logarithm of the steps is interpolated linearly,
+    and extrapolated beyond the shortest and the longest run.
+    """
+    intervals = list(pairwise(scale))
+    (short, high), (long, low) = next((pair for pair in intervals if loss >= pair[1][1]), intervals[-1])
+    return short * math.exp(math.log(long / short) * (high - loss) / (high - low))
 
 
 def ddp_runs(task: Task, seed: int) -> list[Run]:
@@ -81,10 +93,12 @@ def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
 @cache
 def fraction_of_bytes(spec: str) -> float:
     """Return the bytes that a spec sends for GPT-2's parameters, as a fraction of DDP's bytes."""
-    if spec == ALONE:
-        return 0.0
+    return 0.0 if spec == ALONE else fraction_of_plan(pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan"))
+
+
+def fraction_of_plan(plan: Manifest) -> float:
+    """Return `fraction_of_bytes` for a spec that is already compiled."""
     parameters = gpt2_parameters()
-    plan = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
     schedule = Forecast(plan, estimated_profile(parameters, 1.0), WORKERS).schedule
     return mean_bytes(schedule).size / ddp_bytes(parameters, WORKERS)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.convergence.library.results import identity
+from benchmarks.convergence.identity import identity
 from benchmarks.convergence.training import EXACT_STEPS, Run, train
 from benchmarks.support.results import Results, Row, origin
 

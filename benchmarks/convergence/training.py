@@ -17,8 +17,8 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
+from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
-from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.problems.problem import Problem
 from benchmarks.convergence.tasks import Task
 from benchmarks.support.workers import on_workers

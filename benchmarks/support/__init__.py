@@ -1,1 +1,1 @@
-"""Code that several benchmarks share: workers, models, data, result files, tables and plots."""
+"""Code that several benchmarks share: workers, models, data, a trainer, result files, tables and plots."""

@@ -29,23 +29,17 @@ FEWEST_TASKS = 2
 """One task gives no efficiency, since a spec may match DDP on one task and need four times the steps on another."""
 
 
-class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
+class Measurement(msgspec.Struct, frozen=True):
     """A row of the table: the efficiency of one spec on one task."""
 
     spec: str
     """The name of a spec of the library, the text of a statement, or ALONE."""
     task: str
     workers: int
-    suite: Literal["short", "long", "library"]
-    """The short or the long tasks of the convergence benchmark, or the untuned runs of the library benchmark."""
+    suite: Literal["short", "long", "other"]
+    """The short or the long tasks of the recommended specs, or the tasks on which other specs have run."""
     steps: int
     efficiency: float
-    changes: dict[str, str | int | float] = {}
-    """The settings that differ from the task's own, such as the optimizer. `Efficiency` ignores such rows."""
-    network: str = ""
-    """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
-    bytes: float | None = None
-    """The bytes that were sent for the task's model, as a fraction of DDP's, if the benchmark counts them."""
 
 
 class Basis(NamedTuple):
@@ -105,7 +99,7 @@ def all_measured(name: str) -> list[Efficiency]:
 
 
 def measured(name: str) -> Efficiency | None:
-    """Return a spec's efficiency on the short and the long tasks with WORKERS workers, or None."""
+    """Return a spec's efficiency on all its tasks with WORKERS workers, or None."""
     return summarize([row for row in _rows_of(name) if row.workers == WORKERS])
 
 
@@ -139,9 +133,7 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
 
 
 def _rows_of(name: str) -> list[Measurement]:
-    """Return the rows of a spec. The untuned runs of the library benchmark count only if the spec has no others."""
-    rows = [row for row in shipped() if row.spec == name and not row.changes]
-    return [row for row in rows if row.suite != "library"] or rows
+    return [row for row in shipped() if row.spec == name]
 
 
 def summarize(rows: Sequence[Measurement]) -> Efficiency | None:

@@ -145,7 +145,7 @@ def test_each_saved_run_names_its_version_and_its_commit() -> None:
 def test_no_published_time_is_older_than_version_0_5() -> None:
     only_losses_or_bytes_are_published = {
         "convergence/results.jsonl",
-        "convergence/library/results.jsonl",
+        "convergence/other_specs.jsonl",
         "end_to_end/baselines/relaxc.jsonl",
         "gpu/memory.jsonl",
         "papers/swarm_sgd/rates.jsonl",
@@ -159,7 +159,7 @@ def test_no_published_time_is_older_than_version_0_5() -> None:
 
 
 def test_each_table_of_results_has_rows_and_names_its_version() -> None:
-    without_own_runs = {"convergence.tasks"}
+    without_own_runs = {"convergence.tasks", "convergence.fewer_peers", "convergence.clauses"}
     for path in publish.documents():
         for block in publish.BLOCK.finditer(path.read_text()):
             name = f"{block['folder']}.{block['name']}"

@@ -15,8 +15,8 @@ from cases import some_of
 
 from benchmarks.convergence import agreement, report, results, trial
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
+from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
-from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import WITHOUT_CURES

@@ -30,9 +30,8 @@ def test_a_generated_page_is_current(name: str) -> None:
     assert compared(pages.path_of(name).read_text()) == compared(pages.text_of(name)), STALE
 
 
-def test_each_spec_has_a_family_and_a_measurement() -> None:
+def test_each_family_has_a_spec() -> None:
     assert {entry.family for entry in library.entries()} == set(Family)
-    assert not [entry.name for entry in library.entries() if entry.bytes is None]
 
 
 @pytest.mark.parametrize(

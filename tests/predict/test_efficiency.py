@@ -21,7 +21,7 @@ def table(monkeypatch: pytest.MonkeyPatch) -> None:
         for (workers, suite), values in VALUES.items()
         for index, value in enumerate(values)
     ]
-    rows += [Measurement(spec, "gpt", 4, "library", steps, 0.1) for spec in (ALONE, "diloco") for steps in (10, 40)]
+    rows += [Measurement("diloco", "gpt", 4, "other", steps, 0.1) for steps in (10, 40)]
     monkeypatch.setattr(efficiency, "shipped", lambda: rows)
 
 
@@ -58,6 +58,5 @@ def test_one_host_alone_is_scaled_to_fewer_workers() -> None:
     assert for_workers(ALONE, 6, depends_on_workers=True).median == pytest.approx(1 / (1 + 0.25 * 5 / 15))
 
 
-def test_untuned_runs_of_one_task_give_no_efficiency_and_change_no_other() -> None:
+def test_runs_of_one_task_give_no_efficiency() -> None:
     assert measured("diloco") is None and for_workers("diloco", 4, depends_on_workers=True) is None
-    assert measured(ALONE).low == 0.6

@@ -1,43 +1,39 @@
-"""The published efficiencies belong to the current specs, and the library benchmark computes them rightly."""
+"""The published efficiencies belong to the current specs."""
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from benchmarks.convergence import export
-from benchmarks.convergence.library import results, suite
-from benchmarks.convergence.library.efficiency import efficiency, measured_comparisons, steps_for
-from benchmarks.convergence.library.training import ALONE, Outcome, Run
-from benchmarks.convergence.results import SavedRuns
+from benchmarks.convergence import export, other_specs
+from benchmarks.convergence.efficiency import steps_for
+from benchmarks.convergence.identity import identity
 from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
 from benchmarks.support.results import Results
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.predict.efficiency import all_measured, measured, shipped
+from relaxc.predict.efficiency import ALONE, all_measured, measured, shipped
 
-RUN = "run `make bench-library` and commit what it writes"
 EXPORT = "run `python -m benchmarks.convergence.export` and commit what it writes"
+NO_BETTER_THAN_ONE_WORKER = (
+    "des_loc", "dgc", "diloco", "double_squeeze", "eager_diloco", "ecd_psgd", "gossipgrad", "majority_vote",
+    "random_k", "sparseloco", "sparta_diloco", "topk",
+)  # fmt: skip
+"""Without tuning, these specs trained a small GPT no better than one worker alone."""
 
 
-@pytest.fixture(scope="module")
-def outcomes() -> dict[Run, Outcome]:
-    return results.saved(suite.all_runs())
+def test_each_run_of_the_other_specs_has_a_result_for_its_current_program() -> None:
+    runs = (*other_specs.DDP_RUNS, *other_specs.COMPARED_RUNS)
+    outdated = [run for run in runs if other_specs.is_outdated(other_specs.saved(run))]
+    assert outdated == [], "run `make bench-convergence` and commit what it writes"
 
 
-def test_each_spec_has_a_result_for_its_current_program(outcomes: dict[Run, Outcome]) -> None:
-    assert [run for run in suite.required() if run not in outcomes] == [], RUN
-
-
-def test_the_shipped_table_has_the_saved_results(outcomes: dict[Run, Outcome]) -> None:
-    main = export.measurements_of_tasks(SavedRuns(minutes=0))
-    assert list(shipped()[: len(main)]) == main, EXPORT
-    expected = [(run.spec, run.task, run.steps, efficiency(run, outcomes)) for run in measured_comparisons(outcomes)]
-    assert [(row.spec, row.task, row.steps, row.efficiency) for row in shipped()[len(main) :]] == expected, EXPORT
+def test_the_shipped_table_has_the_saved_results() -> None:
+    assert list(shipped()) == export.measurements(), EXPORT
 
 
 @pytest.mark.parametrize("spec", [*DEFAULT, *RECOMMENDED])
@@ -58,14 +54,9 @@ def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
     assert f"{all_measured('two_bits')[0].with_basis}.\n" in texts["two_bits"] and export.COMMENT not in texts["choco"]
 
 
-@pytest.mark.parametrize("name", suite.library())
-def test_a_spec_warns_if_one_worker_does_as_well(name: str, outcomes: dict[Run, Outcome]) -> None:
-    run = suite.library()[name]
-    # The efficiency of an asynchronous spec depends on the link, and not on a setting.
-    if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):
-        assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), (
-            "add a comment `# Caution: ...` with a remedy"
-        )
+@pytest.mark.parametrize("name", NO_BETTER_THAN_ONE_WORKER)
+def test_a_spec_warns_if_one_worker_does_as_well(name: str) -> None:
+    assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), "add a comment `# Caution: ...` with a remedy"
 
 
 @pytest.mark.parametrize(("loss", "steps"), [(3.0, 100), (2.5, 200), (1.75, 800), (4.0, 25), (1.0, 6400)])
@@ -98,16 +89,15 @@ relax with own
     ],
 )
 def test_specs_that_end_with_other_weights_never_share_their_results(old: str, new: str) -> None:
-    assert results.identity(OWN.replace(old, new), 4) != results.identity(OWN, 4)
+    assert identity(OWN.replace(old, new), 4) != identity(OWN, 4)
 
 
 def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(results, "RESULTS", Results(tmp_path / "results.jsonl"))
-    run, outcome = Run("four_bits"), Outcome(2.0, 100)
-    monkeypatch.setattr(results, "train", lambda *_: outcome)
-    results.measure(run)
-    results.measure(replace(run, seed=1))
-    results.keep_only([run])
-    assert results.saved([run, replace(run, seed=1)]) == {run: outcome}
-    monkeypatch.setattr(results, "spec_of", lambda _: "relax gradients { compress = 8bit }")
-    assert results.saved([run]) == {}
+    results, trained = Results(tmp_path / "results.jsonl"), []
+    first, *others = other_specs.RESULTS.rows()
+    results.path.write_text("".join(f"{json.dumps(row)}\n" for row in [first | {"hash": "other"}, *others]))
+    monkeypatch.setattr(other_specs, "RESULTS", results)
+    monkeypatch.setattr(other_specs, "train", lambda run: trained.append(run) or {"loss": 2.0})
+    other_specs.measure()
+    assert trained == [(first["spec"], first["task"], first["steps"])]
+    assert other_specs.saved(trained[0])["loss"] == 2.0

@@ -1,4 +1,4 @@
-"""Small language models. Their text is the dictionary of the library benchmark."""
+"""Small language models. Their text is a dictionary."""
 
 import re
 from collections import Counter
@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.convergence.library.tasks import adamw, schedule
 from benchmarks.convergence.problems.problem import WORKERS, Batch, Problem, drawn_rows
 from benchmarks.support import data
 from benchmarks.support.models import CONTEXT, GPT, VOCABULARY
+from benchmarks.support.trainer import adamw, schedule
 
 WORDS = 1024
 SHORT_TEXT, LONG_TEXT = 4_000_000, 24_000_000
@@ -113,7 +113,7 @@ class LargeVocabulary(Words):
 
 @dataclass(frozen=True)
 class Characters(Problem):
-    """The GPT of the library benchmark on its whole text."""
+    """A GPT of characters on the whole text."""
 
     size: int
     width: int = 48

@@ -19,8 +19,7 @@ LOW_RANK_SPEC = "low_rank"
 RANKS = (8, 16, 32)
 """The ranks of PowerSGD at GPT-2's width. Timed runs divide the width and the rank by 8, so no rank can be below 8."""
 TRIALS = 38
-"""The variants of `late_updates` and `late_signs` in the git history of results.jsonl: 14 drafts and 13 versions in
-benchmarks/convergence/library, and 11 drafts in benchmarks/convergence."""
+"""The variants of `late_updates` and `late_signs` that were tried to tune them. Each library gets as many trials."""
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
 MICRO_BATCHES = 8

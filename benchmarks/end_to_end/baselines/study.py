@@ -10,9 +10,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from statistics import fmean
 
-from benchmarks.convergence.efficiency import ddp_runs
-from benchmarks.convergence.library.efficiency import steps_for
-from benchmarks.convergence.library.results import identity
+from benchmarks.convergence.efficiency import ddp_runs, steps_for
+from benchmarks.convergence.identity import identity
 from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import SavedRuns

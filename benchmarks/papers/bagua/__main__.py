@@ -9,7 +9,7 @@ from itertools import product
 
 import torch
 
-from benchmarks.convergence.library.efficiency import steps_for
+from benchmarks.convergence.efficiency import steps_for
 from benchmarks.papers.bagua import horovod_timing, learning, prediction, settings, timing
 from benchmarks.papers.bagua.settings import ABLATION, ALGORITHMS, HOROVOD, LEARNING, MODELS, PREDICTION, STEP_TIMES
 from benchmarks.publish import publish

@@ -1,1 +1,0 @@
-"""Trains each spec of the library once on real workers, without tuning. `make bench-library` runs it."""
