@@ -5,12 +5,31 @@ It can be stopped at any time, and continues where it stopped. It completes one 
 
 from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named
 from benchmarks.convergence.specs import ONLY_ON_STRESS_TESTS, SPECS
-from benchmarks.convergence.tasks import STRESS_TESTS
+from benchmarks.convergence.tasks import STRESS_TESTS, Task
+from relaxc.predict.efficiency import ALONE
+
+LEFT_OUT = {
+    "three_bits": ["bert_tiny"],
+    "late_updates": ["smollm2", "stress"],
+    "late_signs": ["distilgpt2", "smollm2", "resnet18", "stress"],
+    "low_rank": ["resnet18"],
+    "bf16": ["muon", "bf16_gradients", "vocabulary", "smollm2", "bert_tiny",
+             "long", "2_workers", "16_workers", "stress"],
+    ALONE: ["distilgpt2", "smollm2", "resnet18", "stress"],
+}  # fmt: skip
+"""The tasks and groups on which a spec is trained only if --specs names it."""
+
+
+def tasks_of(spec: str, tasks: list[Task]) -> list[Task]:
+    """Return those of `tasks` that the benchmark needs for a spec."""
+    left_out = tasks_named(LEFT_OUT.get(spec, []))
+    return [task for task in tasks if task not in left_out]
 
 
 def main() -> None:
     parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "real"])
-    parser.add_argument("--specs", nargs="+", choices=SPECS, default=SPECS, metavar="SPEC", help="default: all")
+    text = "train these specs, also on the tasks that the benchmark leaves out for them"
+    parser.add_argument("--specs", nargs="+", choices=SPECS, metavar="SPEC", help=text)
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
     arguments = parser.parse_args()
     tasks = tasks_named(arguments.tasks)
@@ -19,8 +38,8 @@ def main() -> None:
             for task in (task for task in tasks if task in STRESS_TESTS):
                 for spec in ONLY_ON_STRESS_TESTS:
                     measure(saved, task, spec, seeds)
-            for spec in arguments.specs:
-                for task in tasks:
+            for spec in arguments.specs or SPECS:
+                for task in tasks if arguments.specs else tasks_of(spec, tasks):
                     measure(saved, task, spec, seeds)
 
 

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import re
 import runpy
 import subprocess
 import sys
 import xml.etree.ElementTree as ET
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 import relaxc
 from benchmarks import publish
-from benchmarks.support import plots
+from benchmarks.step_time.overhead import command_time
+from benchmarks.support import command, plots
 from benchmarks.support.results import Results, commit_of
 
 BENCHMARKS = publish.ROOT / "benchmarks"
@@ -63,15 +65,42 @@ def test_each_result_file_belongs_to_a_folder_with_a_report_and_a_command() -> N
 def test_a_folder_runs_each_subfolder_although_one_fails(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     started = []
 
-    def fail(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
-        started.append(command[-1])
-        return subprocess.CompletedProcess(command, 1)
+    def fail(arguments: list[str], **_: object) -> subprocess.CompletedProcess[str]:
+        started.append(arguments[-1])
+        return subprocess.CompletedProcess(arguments, 1)
 
     monkeypatch.setattr(subprocess, "run", fail)
     monkeypatch.setattr(sys, "argv", [folder])
     with pytest.raises(SystemExit, match=f"these benchmarks failed: {folder}"):
         runpy.run_path(str(BENCHMARKS / folder / "__main__.py"), run_name="__main__")
     assert started == sorted(module_name(path.parent) for path in (BENCHMARKS / folder).glob("*/__main__.py"))
+
+
+@pytest.mark.parametrize("failing", [None, "convergence", "step_time.kernels"])
+def test_make_bench_fails_only_if_a_benchmark_fails(failing: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(arguments: list[str], **_: object) -> subprocess.CompletedProcess[str]:
+        assert importlib.util.find_spec(arguments[-1])
+        return subprocess.CompletedProcess(arguments, int(arguments[-1] == f"benchmarks.{failing}"))
+
+    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.setattr(sys, "argv", ["benchmarks"])
+    with pytest.raises(SystemExit, match=f"failed: {failing}$") if failing else nullcontext():
+        runpy.run_path(str(BENCHMARKS / "__main__.py"), run_name="__main__")
+
+
+def test_a_benchmark_fails_only_if_a_run_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise RuntimeError("the run failed")
+
+    published = []
+    monkeypatch.setattr(command, "publish", published.append)
+    monkeypatch.setattr(command_time, "command_seconds", fail)
+    monkeypatch.setattr(sys, "argv", ["overhead"])
+    command.main("step_time.overhead", "command_time")  # Its run is saved.
+    monkeypatch.setattr(command_time, "RESULTS", Results(tmp_path / "results.jsonl"))
+    with pytest.raises(RuntimeError, match="the run failed"):
+        command.main("step_time.overhead", "command_time")
+    assert published == ["step_time.overhead"]
 
 
 def test_each_block_names_a_text() -> None:

@@ -13,7 +13,8 @@ import pytest
 import torch
 from cases import some_of
 
-from benchmarks.convergence import agreement, report, results, trial
+from benchmarks.convergence import agreement, command, report, results, trial
+from benchmarks.convergence.__main__ import main
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
@@ -192,6 +193,17 @@ def test_only_missing_runs_are_trained(trained: list[Run], tmp_path: Path) -> No
     assert [saved_seeds(saved, task, "four_bits") for task in (POLICY, replace(POLICY, rate=1.0))] == [2, 0]
     with pytest.raises(OutOfTimeError):
         efficiency(saved, POLICY, "late_updates", seeds=1)
+
+
+def test_the_command_trains_nothing_beyond_the_saved_runs_unless_a_spec_is_named(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(command, "publish", lambda folder: None)
+    monkeypatch.setattr(sys, "argv", ["convergence", "--minutes", "0"])
+    main()  # It exits with the status 3 if a run is missing.
+    sys.argv += ["--specs", "bf16", "--tasks", "long"]
+    with pytest.raises(SystemExit, match="3"):
+        main()
 
 
 def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path) -> None:
