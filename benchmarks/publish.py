@@ -6,7 +6,7 @@ Each folder of benchmarks/ that has result files also has a module `report` with
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
 - `SOURCES` maps the name of a text to its result files. Each table needs an entry. A line below the text
-  links to these files, and names the versions of relaxc that their runs were measured with.
+  links to these files.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -41,21 +41,10 @@ def documents() -> list[Path]:
     return sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 
 
-def versions_of(*files: Results) -> str:
-    """Return the version of the files' runs, or a range such as "0.5.0 to 0.6.0"."""
-    versions = {row["version"] for results in files for row in results.rows()}
-    oldest, *newer = sorted(versions, key=lambda version: tuple(map(int, version.split("."))))
-    return " to ".join([oldest, *newer[-1:]])
-
-
-def provenance(sources: Sequence[Results], document: Path) -> str:
-    """Return the line that names the versions of each result file, with links relative to the document."""
-    by_versions: dict[str, list[str]] = {}
-    for results in sources:
-        link = f"[{results.path.name}]({os.path.relpath(results.path, document.parent)})"
-        by_versions.setdefault(versions_of(results), []).append(link)
-    groups = (f"{versions}: {', '.join(links)}" for versions, links in by_versions.items())
-    return f"*Measured with relaxc {'; '.join(groups)}.*"
+def links_to(sources: Sequence[Results], document: Path) -> str:
+    """Return the line that links from a document to result files."""
+    links = (f"[{each.path.name}]({os.path.relpath(each.path, document.parent)})" for each in sources)
+    return f"*Results: {', '.join(links)}.*"
 
 
 def with_results(document: Path, selected: Sequence[str]) -> str:
@@ -67,7 +56,7 @@ def with_results(document: Path, selected: Sequence[str]) -> str:
             return block[0]
         text = report(folder).TEXTS[name]()
         if sources := report(folder).SOURCES.get(name):
-            text += f"\n\n{provenance(sources, document)}"
+            text += f"\n\n{links_to(sources, document)}"
         return f"<!-- results: {folder}.{name} -->\n\n{text}\n\n<!-- end -->"
 
     return BLOCK.sub(filled, document.read_text())

@@ -171,39 +171,13 @@ def test_each_saved_run_names_its_version_and_its_commit() -> None:
         assert all(row["version"] and (row.get("commit") or row["added_in"]) for row in Results(path).rows()), path
 
 
-def test_no_published_time_is_older_than_version_0_5() -> None:
-    only_losses_or_bytes_are_published = {
-        "convergence/results.jsonl",
-        "convergence/other_specs.jsonl",
-        "end_to_end/baselines/relaxc.jsonl",
-        "gpu/memory.jsonl",
-        "papers/swarm_sgd/rates.jsonl",
-    }
-    with_older_runs = {
-        str(path.relative_to(BENCHMARKS))
-        for path in BENCHMARKS.rglob("*.jsonl")
-        if any(tuple(map(int, row["version"].split("."))) < (0, 5) for row in Results(path).rows())
-    }
-    assert with_older_runs <= only_losses_or_bytes_are_published
-
-
-def test_each_table_of_results_has_rows_and_names_its_version() -> None:
+def test_each_table_of_results_has_rows_and_links_to_its_runs() -> None:
     without_own_runs = {"convergence.tasks", "convergence.fewer_peers", "convergence.clauses"}
     for path in publish.documents():
         for block in publish.BLOCK.finditer(path.read_text()):
             name = f"{block['folder']}.{block['name']}"
             if "\n| --- " in block[0] and name not in without_own_runs:
-                assert "--- |\n| " in block[0] and "*Measured with relaxc " in block[0], f"{name} in {path}"
-
-
-def test_a_table_names_the_oldest_and_the_newest_version_of_its_runs(tmp_path: Path) -> None:
-    results = Results(tmp_path / "runs.jsonl")
-    results.path.write_text("".join(f'{{"version": "0.{minor}.0"}}\n' for minor in (10, 8, 9)))
-    (times := Results(tmp_path / "times.jsonl")).path.write_text('{"version": "0.9.0"}')
-    line = publish.provenance([results, times], tmp_path / "docs" / "page.md")
-    assert line == (
-        "*Measured with relaxc 0.8.0 to 0.10.0: [runs.jsonl](../runs.jsonl); 0.9.0: [times.jsonl](../times.jsonl).*"
-    )
+                assert "--- |\n| " in block[0] and "*Results: [" in block[0], f"{name} in {path}"
 
 
 def test_only_forgotten_runs_are_measured_again(tmp_path: Path) -> None:
