@@ -111,6 +111,8 @@ def test_each_block_names_a_text() -> None:
         assert set(blocks) <= texts, path
 
 
+@pytest.mark.slow
+@pytest.mark.every_case
 @pytest.mark.parametrize("folder", publish.folders())
 def test_the_documents_show_the_saved_results(folder: str) -> None:
     for path in publish.documents():

@@ -166,6 +166,7 @@ def test_a_stress_test_shows_the_faults_of_a_plain_codec(name: str) -> None:
     assert train(Run(TASKS[name], WITHOUT_CURES)).loss > 1.3 * train(Run(TASKS[name])).loss
 
 
+@pytest.mark.slow
 def test_a_trial_gives_the_loss_on_a_stress_test_relative_to_ddp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

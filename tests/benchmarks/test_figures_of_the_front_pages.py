@@ -22,6 +22,7 @@ def test_no_figure_is_written_by_hand():
     assert not figures_by_hand(PAGE), "generate the sentence from a result file (benchmarks/publish.py)"
 
 
+@pytest.mark.slow
 def test_generated_figures_are_the_figures_of_the_result_files():
     assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(folders())
     assert with_results(ROOT / "README.md", folders()) == PAGE, "run python -m benchmarks.publish"

@@ -23,6 +23,7 @@ def words_by_section(text: str) -> list[set[str]]:
     return [set(re.findall(r"\w+", section)) for section in text.split("\n## ")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", pages.PAGES)
 def test_a_generated_page_is_current(name: str) -> None:
     """The layout of argparse's help depends on the version of Python, so only the words of the commands must agree."""
@@ -30,10 +31,13 @@ def test_a_generated_page_is_current(name: str) -> None:
     assert compared(pages.path_of(name).read_text()) == compared(pages.text_of(name)), STALE
 
 
+@pytest.mark.slow
 def test_each_family_has_a_spec() -> None:
     assert {entry.family for entry in library.entries()} == set(Family)
 
 
+@pytest.mark.every_case
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "names"),
     [

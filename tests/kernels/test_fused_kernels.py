@@ -62,6 +62,7 @@ def _memory(operand: TypedOperand, kind: str, n: int, dtype: str, rng: np.random
         return to_bits(values, element_type(operand, dtype))
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("number_of_case", range(len(GRID)), ids=[f"{c.name}-{d}" for c, d in GRID])
 def test_a_fused_kernel_equals_its_definition(number_of_case: int, fused: list[FusedKernelCode], library: Any) -> None:
     case, dtype = GRID[number_of_case]

@@ -219,6 +219,7 @@ def _same(a: Array, b: Array) -> bool:
     return bool(((a.view(unsigned) == b.view(unsigned)) | (np.isnan(a) & np.isnan(b))).all())
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[f"{c.text}-{k.name}-{d}" for c, k, d in CASES])
 def test_a_kernel_equals_the_definition(number: int, functions: dict[str, Any]) -> None:
     codec, kernel, dtype = CASES[number]

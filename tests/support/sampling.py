@@ -38,6 +38,10 @@ def fast_tests(config: pytest.Config) -> list[str]:
     """Return the tests of `make test`. Modules choose their cases on import, so another process must collect them."""
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *config.args]
     listing = subprocess.run(command, cwd=config.invocation_params.dir, capture_output=True, text=True, check=False)
+    if listing.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        raise pytest.UsageError(
+            f"the tests of `make test` can't be collected:\n{listing.stdout[-2000:]}{listing.stderr}"
+        )
     return [line for line in listing.stdout.splitlines() if "::" in line]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from cases import examples, one_in, short_or_full
+from cases import examples, short_or_full
 from fuzzing import PIECES, library_texts, mutated, survives, written
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -45,20 +45,17 @@ def test_random_pieces(text: str) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    one_in(
-        3,
-        [
-            "(" * 50_000,
-            "relax gradients {" * 3_000,
-            "param a = " + "1+" * 20_000 + "1",
-            "\x01 a " * 20_000,
-            "relax \n" * 3_000,
-            '"' * 30_000,
-            "- " * 30_000,
-            "algorithm a() { " + "every 2 { " * 5_000,
-            "algorithm a() { " + "every 2 { " * 400 + "}" * 401,
-        ],
-    ),
+    [
+        "(" * 50_000,
+        "relax gradients {" * 3_000,
+        "param a = " + "1+" * 20_000 + "1",
+        "\x01 a " * 20_000,
+        "relax \n" * 3_000,
+        '"' * 30_000,
+        "- " * 30_000,
+        "algorithm a() { " + "every 2 { " * 5_000,
+        "algorithm a() { " + "every 2 { " * 400 + "}" * 401,
+    ],
     ids=["brackets", "braces", "sum", "controls", "statements", "quotes", "signs", "blocks", "closed"],
 )
 def test_large(text: str) -> None:

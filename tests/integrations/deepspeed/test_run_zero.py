@@ -94,6 +94,7 @@ def test_zero_plus_plus_is_refused() -> None:
 # --- against DeepSpeed alone
 
 
+@pytest.mark.every_case
 @pytest.mark.slow
 @pytest.mark.parametrize("case", AGAINST_DEEPSPEED)
 def test_allreduce_gives_the_losses_and_norms_of_deepspeed(case: str) -> None:
@@ -150,6 +151,7 @@ def test_a_number_of_shards_need_not_be_the_ranks_of_a_host() -> None:
     check_checkpoint(found["save_3_adam"])
 
 
+@pytest.mark.every_case
 @pytest.mark.slow
 @pytest.mark.parametrize("case", SAVES)
 def test_checkpoints_and_exports_are_right(case: str) -> None:

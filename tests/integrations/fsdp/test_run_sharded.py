@@ -43,6 +43,7 @@ def without_relaxc(case: str) -> dict[str, Any]:
     return run(None, "plain", *AGAINST_HSDP)[case]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("case", WITH_BITS_OF_HSDP)
 def test_allreduce_gives_the_bits_of_hsdp_with_one_exchange_in_a_step(case: str) -> None:
     found = with_allreduce(case)
@@ -225,6 +226,7 @@ def test_tensors_on_the_flat_mesh_are_loaded(options: str, of_torch: dict[str, A
     assert "RX0496: the script has put head.weight on its own mesh" in hsdp(options, "assigned")["error"]
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("case", PENALTIES)
 @pytest.mark.parametrize("options", EXACT)
 def test_a_penalty_on_the_sharded_weights_trains_as_with_hsdp(

@@ -43,6 +43,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return run("--spec roles.relax --shards host", *cases, script="roles", folder=folder)
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("name", ARCHITECTURES)
 def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, results: dict[str, Any]) -> None:
     with_roles = expected_statements(name)

@@ -41,6 +41,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict
     return compile_for_cpu(ALL, where), emulated(ALL, where)
 
 
+@pytest.mark.every_case
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(ALL)), ids=[k.symbol for k in ALL])
 def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any], dict[str, Emulated]]) -> None:
@@ -57,6 +58,7 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
 STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
 
 
+@pytest.mark.every_case
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(OF_ROUTES)), ids=[k.symbol for k in OF_ROUTES])
 def test_codecs_at_every_length_with_every_special_number(
