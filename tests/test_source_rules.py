@@ -16,6 +16,9 @@ OF_RELAXC = {"_relaxc_keep_alive", "_relaxc_model", "_watcher"}
 PARTS_OF_NAMES = {"_as", "_assert", "_global", "_like", "_transpose"}
 """These strings are only the beginning or the end of a name."""
 MAY_USE_PRIVATE_NAMES = ("base/torch_compat/", "attach/", "integrations/")
+HOOKS_AND_ADAPTERS = ("attach/*hook*.py", "integrations/deepspeed/exchange.py", "integrations/explicit/*.py")
+OF_BASE_WORKER = {"close", "on_close", "training"}
+"""`training` has the script's own objects: its model, its optimizers and its scaler."""
 
 
 def is_own(node: ast.Attribute, classes: set[str]) -> bool:
@@ -56,7 +59,22 @@ def test_only_the_listed_folders_use_private_names_of_torch() -> None:
 def test_only_the_worker_replaces_the_state_of_a_plan() -> None:
     writers = re.compile(r"\b(load_state|reset_state)\(")
     files = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py") if writers.search(path.read_text())}
-    assert files == {"worker/state/loading.py", "worker/worker.py"}
+    assert files == {"worker/state/loading.py", "worker/lifecycle.py"}
+
+
+def test_the_hooks_and_adapters_use_no_part_of_the_worker() -> None:
+    """The order of a step's calls must be visible in worker.py, so a hook uses only the methods of that file."""
+    tree = ast.parse((PACKAGE / "worker" / "worker.py").read_text())
+    allowed = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)} | OF_BASE_WORKER
+    used = {
+        (path.name, node.attr)
+        for pattern in HOOKS_AND_ADAPTERS
+        for path in PACKAGE.glob(pattern)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith("worker")
+    }
+    assert ("step_hooks.py", "before_step") in used
+    assert not [(file, name) for file, name in used if name not in allowed]
 
 
 def test_no_test_file_imports_another_one() -> None:

@@ -13,9 +13,8 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.explicit.tensors import Templates, checked_tensor
 from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
 from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.resume import resume_tensors, tensors_state_dict
 from relaxc.worker.setup.scheduling import selector_warnings
-from relaxc.worker.state.checkpoint import from_state_dict, to_state_dict
-from relaxc.worker.state.taking import take_kept
 
 
 class TensorAverager:
@@ -36,7 +35,7 @@ class TensorAverager:
             # The values of the keys mean nothing, so the processes must not compare them.
             self.worker = start_worker(plan, TrainingObjects(), parameters, check_every=0, **options)
         log_attach(self.worker)
-        if self.worker.connection.groups.rank == 0:
+        if self.worker.rank == 0:
             for warning in selector_warnings(plan.manifest, parameters.parameters):
                 warn_once(warning)
 
@@ -62,7 +61,7 @@ class TensorAverager:
 
     def finish(self) -> Gradients:
         """Wait until each tensor holds its mean."""
-        if self.worker.connection.is_stopped:
+        if self.worker.is_stopped:
             message = "wait() after an exception has left the `with` block of the Exchange"
             raise ExchangeError("RX0641", message, "make a new Exchange, and compute the tensors again")
         given, self._given = self._given, {}
@@ -71,33 +70,11 @@ class TensorAverager:
         return []
 
     def state_dict(self) -> dict[str, Any]:
-        scheduled, connection = self.worker.scheduled, self.worker.connection
-        with connection.collective():
-            return to_state_dict(take_kept(scheduled, connection), scheduled, connection)
+        return tensors_state_dict(self.worker)
 
     def resume(self, saved: Mapping[str, Any] | None) -> None:
-        """Continue from a saved state, or from step 0 if this process has loaded none. Collective.
-
-        Random numbers depend on the step, so processes at different steps would decode each other's messages wrongly.
-        Raises ExchangeError (RX0606) on all processes if their steps differ, or if the state of any doesn't fit.
-        """
-        scheduled, connection = self.worker.scheduled, self.worker.connection
-        state = error = None
-        try:
-            state = None if saved is None else from_state_dict(saved, scheduled, connection)
-        except ExchangeError as caught:
-            error = caught
-        own = "a state that doesn't fit" if error else f"the state of step {0 if state is None else state.passes}"
-        with connection.collective():
-            loaded = connection.groups.gather(own)
-        if error:
-            raise error
-        for rank, other in enumerate(loaded):
-            if other != own:
-                message = f"rank {connection.groups.rank} has {own}, and rank {rank} has {other}"
-                raise ExchangeError("RX0606", message, "load states of the same step on all processes")
-        if state is not None:
-            self.worker.restart(state)
+        """Continue from a saved state, or from step 0 if this process has loaded none. Collective."""
+        resume_tensors(self.worker, saved)
 
 
 def _key_of(template: torch.Tensor) -> torch.Tensor:

@@ -220,7 +220,7 @@ class Exchange:
             if self._pending is not None and self._pending.is_open:
                 self._pending.wait()
             # A pass that is still open belongs to an exchange that has failed.
-            if self._averager is not None and not self._averager.worker.backward.is_open:
+            if self._averager is not None and not self._averager.worker.is_in_backward:
                 self._averager.worker.detach()
         finally:
             self._disconnect()

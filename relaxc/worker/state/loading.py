@@ -1,4 +1,4 @@
-"""Loads a `State` into a plan, or resets the plan to its initial state. `Worker` calls these functions."""
+"""Loads a `State` into a plan, or resets the plan to its initial state. Only `BaseWorker` calls these functions."""
 
 from __future__ import annotations
 

@@ -1,0 +1,245 @@
+"""`BaseWorker` starts, restarts and closes a plan on one process. Its subclass `Worker` (worker.py) runs the steps.
+
+A worker lasts from attach to detach. Each change of its state ends with `restart`:
+
+    the script has loaded other weights   restart(None)
+    the script has loaded a checkpoint    restart(saved)
+    the run has other workers             state = stop_for_other_workers(); restart(state, plan)
+
+The set of workers changes only in elastic training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+
+import torch
+
+from relaxc.base.log import logger
+from relaxc.comm.collectives import checksum, count_user_calls
+from relaxc.model.parameters import is_first_process
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.backward import BackwardPass
+from relaxc.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
+from relaxc.worker.checks.loop_checks import LoopChecks
+from relaxc.worker.connection import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.consensus import Consensus
+from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.metrics import RunMetrics
+from relaxc.worker.passes import Passes
+from relaxc.worker.replicated_gradients import ReplicatedGradients
+from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.shared_skips import SharedSkips
+from relaxc.worker.state.fitting import fit_state
+from relaxc.worker.state.loading import load_state, reset_state
+from relaxc.worker.state.state import Progress, State
+from relaxc.worker.state.taking import free_device, take_dropped, take_kept
+
+
+class Phase(Enum):
+    """Where the training loop is. An ordinary loop goes through BETWEEN and TRAINING."""
+
+    BETWEEN = auto()
+    """The last optimizer has stepped, and no training pass has followed. Only now may the workers change."""
+    OPEN = auto()
+    """Within an iteration, but before its next training pass: for example, after the first of two optimizers."""
+    TRAINING = auto()
+    """A training pass has begun, and no step has followed."""
+    CONSENSUS = auto()
+    """Within consensus(), which has replaced the weights."""
+
+
+@dataclass
+class Loads:
+    """The loads of the script since the last training pass."""
+
+    weights: bool = False
+    """Whether the model has loaded a trained parameter."""
+    plan_state: bool = False
+    """Whether `AttachedPlan.load_state_dict` has run. Its state overrides the state in an optimizer."""
+    first_checksum: int | None = None
+    """The checksum of the weights from which the plan's states have started. None from the first training pass on.
+
+    It reveals a load that calls no hook, such as the load of torch.distributed.checkpoint, which writes in place.
+    """
+
+
+class BaseWorker:
+    """A plan that is bound to the parameters of one process, and connected with the other workers."""
+
+    def __init__(self, plan: ConnectedPlan, options: AttachOptions, progress: Progress, state: State | None) -> None:
+        """Start `plan` from `state`, or from the model's weights if `state` is None."""
+        self.options = options
+        self.progress = progress
+        self.phase = Phase.BETWEEN
+        self.loads = Loads()
+        self.on_close = ExitStack()
+        """The functions that `close` calls. The adapters remove their hooks with them."""
+        self.steps_until_reorder = OBSERVED_STEP if lacks_order(plan, options) else 0
+        """Counts down to the step after which the buckets take the observed order. At 0 they keep their order."""
+        self._start(plan, state)
+        if state is None and any(program.starts_from_weights for program in self.scheduled.manifest.programs):
+            self.loads.first_checksum = self.weights_checksum()
+        self.metrics = RunMetrics(plan)
+
+    def _start(self, plan: ConnectedPlan, state: State | None) -> None:
+        """Make the objects that last as long as the other workers stay the same, and start the threads."""
+        checked, scheduled, connection = self.plan = plan
+        training = checked.training
+        with torch.no_grad():
+            for programs in connection.programs.per_optimizer:
+                programs.initialize()  # the weights may have changed since `connect`
+        if state is not None:
+            load_state(fit_state(state, connection), scheduled, connection)
+        training.drop_gathered_weights()
+        if training.optimizers and not scheduled.manifest.has_asynchronous_exchanges:  # The loops must stay in step.
+            connection.failures.loop.count_calls = partial(count_user_calls, self.options.group, of_all=True)
+        self.backward = BackwardPass(plan, self.options)
+        self.passes = Passes(plan)
+        self.checks = LoopChecks(plan, self.options)
+        self.consensus = Consensus(training.model, scheduled, connection.host)
+        self._skips = SharedSkips(len(training.optimizers), scheduled, connection)
+        self._replicated = ReplicatedGradients(training, scheduled, connection)
+        connection.start()
+
+    @property
+    def checked(self) -> CheckedModel:
+        return self.plan.checked
+
+    @property
+    def scheduled(self) -> ScheduledPlan:
+        return self.plan.scheduled
+
+    @property
+    def connection(self) -> Connection:
+        return self.plan.connection
+
+    @property
+    def training(self) -> TrainingObjects:
+        return self.plan.checked.training
+
+    @property
+    def programs(self) -> PlanPrograms:
+        return self.plan.connection.programs
+
+    @property
+    def is_step_aborted(self) -> bool:
+        """Whether this worker has given up its exchanges with the present workers, until the next restart."""
+        return self.connection.failures.is_step_aborted
+
+    def _abortable(self) -> AbstractContextManager[None]:
+        """Return a block that, in elastic training, aborts the step and ends without an error if a worker is lost."""
+        return self.connection.failures.collective() if self.options.is_fault_tolerant else nullcontext()
+
+    def weights_checksum(self) -> int:
+        """Return the checksum of the weights that this process holds."""
+        return int(checksum(self.scheduled.parameters.local))
+
+    @contextmanager
+    def within(self, phase: Phase) -> Iterator[None]:
+        """Stay in `phase` during the block, and then return to the current phase."""
+        before = self.phase
+        self.phase = phase
+        try:
+            yield
+        finally:
+            self.phase = before
+
+    def _end_pass(self) -> None:
+        """Let the next training pass count as the first one since a step."""
+        if self.phase is Phase.TRAINING:
+            self.phase = Phase.OPEN
+
+    # --- changes of the state
+
+    def restart(self, state: State | None, plan: ConnectedPlan | None = None) -> None:
+        """Drop the exchanges in flight, and continue from `state`, or start anew from the weights.
+
+        All workers must restart together, unless the plan only compresses gradients and starts anew.
+
+        Args:
+            state: A result of `stop_for_other_workers`, or a saved state. Without `plan`, it must fit the running plan.
+            plan: The same plan, connected with other workers. Without it, the worker keeps its buffers.
+        """
+        if plan is None:
+            self._replace_state(state)
+        else:
+            with torch.inference_mode(False):  # training can't write to tensors of inference mode
+                self._start(plan, state)
+            self.metrics.continue_with(plan, keeps_state=True)
+        if self.loads.first_checksum is not None:
+            self.loads.first_checksum = self.weights_checksum() if state is None else None
+        self.training.drop_gathered_weights()
+        self._end_pass()
+
+    def _replace_state(self, state: State | None) -> None:
+        self.connection.gradients.engine.drain()
+        self.programs.discard_iteration()
+        if state is None:
+            reset_state(self.connection)
+        else:
+            load_state(state, self.scheduled, self.connection)
+            self.checks.state_loaded()
+        self.programs.release_temporaries()
+        self.programs.resume_async()
+        self.passes.expect_no_step()
+        self._skips.forget()
+
+    def _reorder_buckets(self) -> None:
+        """Continue with buckets in the order of the last pass. The state is saved and loaded, so no result changes."""
+        if (scheduled := schedule_in_order(self.plan, self.backward.order)) is None:
+            return
+        self.drain()
+        state, consensus = take_kept(self.scheduled, self.connection), self.consensus
+        self.connection.close()
+        free_device(self.connection)
+        with torch.inference_mode(False):
+            self.restart(None, connect_again(self.plan, scheduled, self.options))
+        self.restart(state)
+        self.consensus.continue_from(consensus)
+        if is_first_process(self.connection.groups.rank, self.checked.parameters):
+            logger.info("step %d: %s", self.progress.iterations, scheduled.manifest.trace)
+
+    def stop_for_other_workers(self) -> State:
+        """Give up the exchanges in flight, and return the state for a `restart` with other workers."""
+        connection = self.connection
+        if not self.is_step_aborted:
+            with self._abortable():
+                connection.gradients.engine.drain()  # Another worker may still wait for a message.
+        connection.groups.abort()
+        connection.stop()
+        connection.failures.abort_step("the workers change")  # the calls do nothing from now on
+        state = replace(take_dropped(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted)
+        connection.groups.close()
+        for source in connection.sources:
+            source.parameter.grad = None
+        return state
+
+    # --- the end
+
+    def drain(self, applies_received_rounds: bool = True) -> None:
+        """Wait until no exchange is in flight, unless the step is aborted. Collective if exchanges are asynchronous.
+
+        With `applies_received_rounds`, the asynchronous rounds that have arrived change the weights.
+        """
+        if self.is_step_aborted:
+            return
+        with self.connection.collective():
+            if self.backward.is_open:  # An exception has ended the pass.
+                self.connection.failures.raise_if_ended()
+            self.connection.gradients.engine.drain()
+            self.programs.end_interrupted_steps()
+            self.programs.complete()
+            self.programs.quiesce(applies_received_rounds)
+            self.programs.drain()
+            self.checks.replicas.finish()
+            self._skips.drain()
+
+    def close(self) -> None:
+        """End the threads and remove the hooks, without waiting for other workers. The weights stay as they are."""
+        with self.on_close:
+            self.connection.close()

@@ -1,0 +1,39 @@
+"""`Recovery`, the only interface through which a worker knows elastic training."""
+
+from __future__ import annotations
+
+from relaxc.worker.lifecycle import BaseWorker
+
+
+class Recovery:
+    """A layer that lets the run go on when another worker is lost.
+
+    With such a layer, the loss of a worker *aborts* the current step instead of raising an error. The step's remaining
+    calls do nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
+
+    A worker without a membership has this base class, whose methods do nothing.
+    """
+
+    def between_steps(self, worker: BaseWorker) -> None:
+        """Before an iteration's first training pass. The layer may restart the plan only here and in `finish`."""
+
+    def agree(self, worker: BaseWorker) -> None:
+        """Abort the step on all processes of this worker, or on none."""
+
+    def before_step(self, worker: BaseWorker) -> None:
+        """Before the plan's part of a step that is made or skipped."""
+
+    def after_update(self, worker: BaseWorker) -> None:
+        """After the optimizer's update, and before the plan sends anything that depends on it."""
+
+    def after_step(self, worker: BaseWorker, index: int) -> None:
+        """After the step of optimizer `index`, also if it was skipped or aborted."""
+
+    def before_detach(self) -> None:
+        """Before the worker waits for its last exchanges."""
+
+    def finish(self, worker: BaseWorker) -> None:
+        """After the last exchanges. The layer may still restart the plan, to hand its state to other workers."""
+
+    def close(self) -> None:
+        """At the end of a detach, also after an error."""
