@@ -40,15 +40,18 @@ class Stage(StrEnum):
     """The parts of an iteration, in order."""
 
     START = auto()
-    """After the previous iteration, or at attach."""
+    """Before the first training pass of the iteration."""
     BACKWARD = auto()
     """When backward has computed the gradients, before it returns."""
     PRE_STEP = auto()
     """In optimizer.step(), before the user's optimizer."""
     POST_STEP = auto()
-    """In optimizer.step(), after the user's optimizer."""
-    DEFERRED = auto()
-    """When the weights are next read, usually by the next forward pass."""
+    """In optimizer.step(), after the user's optimizer and before the first wait for an exchange."""
+    END_OF_STEP = auto()
+    """In optimizer.step(), from that wait on. The weights are complete when the step returns.
+
+    It is a stage of its own, so that a later call can complete the weights if an error has interrupted the wait.
+    """
 
 
 class OperationKind(StrEnum):

@@ -20,7 +20,7 @@ from relaxc.plan.enums import (
 )
 from relaxc.plan.message_layout import EXACT, Field, Layout
 
-FORMAT = 15
+FORMAT = 16
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any

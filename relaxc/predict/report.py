@@ -18,8 +18,8 @@ STAGE_NAMES = {
     Stage.START: "at the start of the iteration",
     Stage.BACKWARD: "at the end of backward",
     Stage.PRE_STEP: "at the beginning of optimizer.step()",
-    Stage.POST_STEP: "at the end of optimizer.step()",
-    Stage.DEFERRED: "before the next forward",
+    Stage.POST_STEP: "after the optimizer's update",
+    Stage.END_OF_STEP: "at the end of optimizer.step()",
 }
 VERBS = {OperationKind.START: "starts", OperationKind.FINISH: "completes"}
 

@@ -31,6 +31,13 @@ def test_each_shipped_spec(name: str) -> None:
     assert shown.startswith("statement 1: relax ") and "times encoded\n" in shown and "nan" not in shown
 
 
+def test_the_mean_of_local_sgd_completes_within_the_step(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", "local_sgd"]) == 0
+    shown = capsys.readouterr().out
+    assert "\n    at the end of optimizer.step(), the mean completes: " in shown
+    assert "next forward" not in shown
+
+
 @pytest.mark.parametrize(
     "spec", ["compress=8bit,topology=ring,delay=2", "relax weights { delay = 2, compress = 8bit }"]
 )

@@ -1,7 +1,7 @@
 """Run paths in numpy for N workers, one parameter after the other, as the runtime does but without messages.
 
 The interpreter must give the same bits. Values that a pass must not rely on are destroyed: gradients are NaN in the
-deferred stage, and an exchange buffer can be used again only after its exchange has completed.
+stage `end_of_step`, and an exchange buffer can be used again only after its exchange has completed.
 """
 
 from __future__ import annotations
@@ -298,7 +298,7 @@ class _Run:
             self.step()
         yield from self.stage(path, "post_step")
         self.store.tensors[self.w]["grad"] = np.full(self.parameter.elements, NOTHING, self.real)
-        yield from self.stage(path, "deferred")
+        yield from self.stage(path, "end_of_step")
         self.commit(path)
 
     def grad(self) -> Array | None:

@@ -107,7 +107,7 @@ class _PathVerifier:
             self.encoded.add(kernel.encodes)
         targets = {store.target for store in kernel.stores}
         self.written |= targets
-        require(stage not in (Stage.START, Stage.DEFERRED) or GRAD not in operands, f"the stage {stage} reads grad")
+        require(stage not in (Stage.START, Stage.END_OF_STEP) or GRAD not in operands, f"the stage {stage} reads grad")
         require(stage != Stage.START or all(t.is_temporary for t in targets), "the first stage changes a state")
 
     def runs_after(self, block: int) -> bool:

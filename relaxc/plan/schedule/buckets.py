@@ -130,7 +130,7 @@ def make_buckets(
 def _sends_in_backward(program: ProgramPlan) -> bool:
     """Whether a program overlaps with the backward pass, and none of its other paths exchanges after the step."""
     overlaps = any(path.overlaps for path in program.paths) or any(t.is_gradient_exchange for t in program.transfers)
-    return overlaps and all(path.overlaps or not path.stage(Stage.DEFERRED) for path in program.paths)
+    return overlaps and all(path.overlaps or not path.stage(Stage.END_OF_STEP) for path in program.paths)
 
 
 def _has_codec(program: ProgramPlan) -> bool:

@@ -84,7 +84,7 @@ class TrainingLoop:
         yield from self._programs.stage(Stage.PRE_STEP)
         yield Compute(self._profile.step * self._stepped_fraction(), "compute", "step")
         yield from self._programs.stage(Stage.POST_STEP)
-        yield from self._programs.stage(Stage.DEFERRED)
+        yield from self._programs.stage(Stage.END_OF_STEP)
         self._programs.commit()
         yield from self._programs.choose_paths()
         yield from self._programs.stage(Stage.START)

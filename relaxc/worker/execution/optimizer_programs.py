@@ -1,7 +1,8 @@
 """The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
 
-The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts
-with the next training pass, so the script may write to the weights between two steps.
+The stages are start, backward, pre_step, the optimizer's own step, post_step and end_of_step. The last four run within
+optimizer.step(). The next iteration starts with the next training pass, so the script may write to the weights between
+two steps.
 """
 
 from __future__ import annotations
@@ -138,10 +139,10 @@ class OptimizerPrograms:
         self.complete()
 
     def complete(self) -> None:
-        """Run the deferred stage, which completes the weights, and end the iteration."""
+        """Run the stage `end_of_step`, which completes the weights, and end the iteration."""
         if self.reached is not Reached.POST_STEP_DONE:
             return
-        self._run(Stage.DEFERRED, Reached.IDLE)
+        self._run(Stage.END_OF_STEP, Reached.IDLE)
         for group in self.lockstep_groups:
             group.commit()
             self.executor.temporaries.between_iterations(group)

@@ -120,7 +120,7 @@ class PlanPrograms:
     def waits_in_step(self) -> bool:
         """Whether the end of this iteration's step waits for other workers."""
         synchronous = [group for group in self.lockstep_groups if not group.async_exchanges]
-        return any(group.stage(Stage.DEFERRED) for group in synchronous)
+        return any(group.stage(Stage.END_OF_STEP) for group in synchronous)
 
     @torch.no_grad()
     def complete(self) -> None:

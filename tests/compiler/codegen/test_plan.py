@@ -61,7 +61,7 @@ def mixing(codec=None, **changes) -> PathBody:
     sends = FusedKernel((), (store_to("seen", apply("+", Read("seen"), Read("coded"))),), encodes=0, value=W)
     receives = FusedKernel((), (store_to("weight", apply("+", W, Read("arrived"))),), decodes=0)
     made = body(sends, "seen", transfer=transfer("mix", codec or codecs.minmax(8), coded=True))
-    return replace(made, fused_kernels=(sends, receives), paths=(line(("deferred", ())),), **changes)
+    return replace(made, fused_kernels=(sends, receives), paths=(line(("end_of_step", ())),), **changes)
 
 
 @pytest.mark.parametrize("name", one_in(9, SPECS))

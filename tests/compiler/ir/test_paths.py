@@ -283,7 +283,7 @@ def test_verification_finds_what_a_pass_could_break() -> None:
     send, receive = (f for f in made.fused_kernels if f.encodes is not None or f.decodes is not None)
     start = made.fused_kernels[made.start[0]]
     stages = dict(made.paths[0].stages)
-    finish, apply = stages["deferred"]
+    finish, apply = stages["end_of_step"]
     reads_saved = replace(receive, stores=(store_to("weight", Read("saved.0")),))
 
     def with_path(**changes: object) -> PathBody:
@@ -295,9 +295,9 @@ def test_verification_finds_what_a_pass_could_break() -> None:
         broken(made, fused_kernels=(start, send, reads_saved), saved_values=(SavedValuePlan("tensor", 1),)),
         broken(made, fused_kernels=(start, send, replace(receive, decodes=None))),
         with_path(stages={"post_step": stages["post_step"]}),
-        with_path(stages={"post_step": stages["post_step"], "deferred": (apply, finish)}),
-        with_path(stages={"deferred": (finish, apply)}),
-        with_path(stages=stages | {"deferred": (finish, apply, OperationPlan("start", 0))}),
+        with_path(stages={"post_step": stages["post_step"], "end_of_step": (apply, finish)}),
+        with_path(stages={"end_of_step": (finish, apply)}),
+        with_path(stages=stages | {"end_of_step": (finish, apply, OperationPlan("start", 0))}),
         with_path(numbers=(("n", 1.0), ("n", 2.0))),
         with_path(states=(("n", "n@1"),)),
     ]

@@ -42,10 +42,10 @@ def test_a_mix_after_the_step_is_finished_at_the_next_forward() -> None:
     assert placed(path) == [
         ("post_step", "compute"),
         ("post_step", "start"),
-        ("deferred", "finish"),
-        ("deferred", "compute"),
+        ("end_of_step", "finish"),
+        ("end_of_step", "compute"),
     ]
-    assert whys(path, "finish") == ["weights are needed at the next forward"]
+    assert whys(path, "finish") == ["weights must be complete when the step returns"]
 
 
 def test_gradients_are_final_when_backward_returns() -> None:
@@ -90,8 +90,8 @@ def test_available_exchanges_start_before_any_wait() -> None:
     assert kinds == ["start", "start", "finish", "start", "finish", "finish"]
 
 
-def test_the_deferred_stage_does_not_read_gradients() -> None:
-    """The user may call zero_grad() before this stage runs."""
+def test_the_end_of_the_step_does_not_read_gradients() -> None:
+    """If an error interrupts its wait, the user may call zero_grad() before this stage runs again."""
     made = algorithm("let g = grad  weight -= lr * g  weight = mix(weight, ring) - g")
     keeping, using = (
         made.fused_kernels[o.number] for _, s in made.paths[0].stages.items() for o in s if o.kind == "compute"
@@ -105,13 +105,13 @@ def test_an_unused_result_is_awaited_too() -> None:
         "step  every 2 { let u = mean(weight, compress = 1bit, feedback = both)  a = weight }", "state a = 0"
     )
     running = next(p for p in made.paths if p.predicate_values == (True,))
-    assert ("deferred", "finish") in placed(running)
+    assert ("end_of_step", "finish") in placed(running)
 
 
 def test_delayed_results_are_awaited_where_they_are_applied() -> None:
     made = body("relax weights { every = 3, delay = 2 }")
     applying = next(p for p in made.paths if p.predicate_values == (False, True))
-    assert placed(applying) == [("deferred", "finish"), ("deferred", "compute")]
+    assert placed(applying) == [("end_of_step", "finish"), ("end_of_step", "compute")]
     assert whys(applying, "finish") == ["it was started in an earlier iteration and is applied here"]
 
 
@@ -123,5 +123,5 @@ def test_the_optimizer_does_not_step_without_a_gradient() -> None:
 def test_a_path_without_step_updates_weights_after_backward() -> None:
     dense, compressed = body("relax with one_bit_adam").paths
     assert [stage for stage, _ in dense.stages.items()] == ["backward", "post_step"]
-    assert [stage for stage, _ in compressed.stages.items()] == ["post_step", "deferred"]
+    assert [stage for stage, _ in compressed.stages.items()] == ["post_step", "end_of_step"]
     assert not dense.steps
