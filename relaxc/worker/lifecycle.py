@@ -27,10 +27,10 @@ from relaxc.worker.backward import BackwardPass
 from relaxc.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
 from relaxc.worker.checks.loop_checks import LoopChecks
 from relaxc.worker.connection import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
-from relaxc.worker.consensus import Consensus
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.metrics import RunMetrics
 from relaxc.worker.passes import Passes
+from relaxc.worker.replica_average import ReplicaAverage
 from relaxc.worker.replicated_gradients import ReplicatedGradients
 from relaxc.worker.setup.checks import AttachOptions
 from relaxc.worker.shared_skips import SharedSkips
@@ -101,7 +101,7 @@ class BaseWorker:
         self.backward = BackwardPass(plan, self.options)
         self.passes = Passes(plan)
         self.checks = LoopChecks(plan, self.options)
-        self.consensus = Consensus(training.model, scheduled, connection.host)
+        self.replica_average = ReplicaAverage(training.model, scheduled, connection.host)
         self._skips = SharedSkips(len(training.optimizers), scheduled, connection)
         self._replicated = ReplicatedGradients(training, scheduled, connection)
         connection.start()
@@ -194,13 +194,13 @@ class BaseWorker:
         if (scheduled := schedule_in_order(self.plan, self.backward.order)) is None:
             return
         self.drain()
-        state, consensus = take_kept(self.scheduled, self.connection), self.consensus
+        state, average = take_kept(self.scheduled, self.connection), self.replica_average
         self.connection.close()
         free_device(self.connection)
         with torch.inference_mode(False):
             self.restart(None, connect_again(self.plan, scheduled, self.options))
         self.restart(state)
-        self.consensus.continue_from(consensus)
+        self.replica_average.continue_from(average)
         if is_first_process(self.connection.groups.rank, self.checked.parameters):
             logger.info("step %d: %s", self.progress.iterations, scheduled.manifest.trace)
 

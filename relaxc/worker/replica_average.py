@@ -1,4 +1,4 @@
-"""Averages the replicas for `consensus()`, and swaps the average into the model for the duration of the block."""
+"""Averages the replicas for `consensus()` and for a restart, and swaps the average into the model for a block."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Tensors = Mapping[str, torch.Tensor]
 """Weights and buffers by name."""
 
 
-class Consensus:
+class ReplicaAverage:
     """Computes the average of the replicas, and puts it into the model for the duration of a block.
 
     All copies are in CPU memory. Only persistent buffers count, since the others are caches. The buffers are equal on
@@ -47,7 +47,7 @@ class Consensus:
         self._equal_values = self._describe_buffers()
         self._equal_tensors = weakref.WeakValueDictionary(self._model_buffers())
 
-    def continue_from(self, earlier: Consensus) -> None:
+    def continue_from(self, earlier: ReplicaAverage) -> None:
         """Take over the record of the buffers from an earlier connection of the same workers."""
         self._equal_values, self._equal_tensors = earlier._equal_values, earlier._equal_tensors
 
