@@ -26,7 +26,7 @@ PLACES = {
     "connecting": "relaxc.comm.group_addresses._read_all",
     "state_transfer": "relaxc.elastic.state_transfer.broadcast_object",
     "every": "relaxc.attach.attached_plan.AttachedPlan.every",
-    "consensus": "relaxc.worker.blocks.consensus",
+    "consensus": "relaxc.worker.consensus.consensus",
     "clipping": "relaxc.worker.replicated_gradients.average",
     "detach": "relaxc.attach.attached_plan.AttachedPlan.detach",
 }
