@@ -29,15 +29,16 @@ from relaxc.worker.checks.loop_checks import LoopChecks
 from relaxc.worker.connection import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.metrics import RunMetrics
-from relaxc.worker.passes import Passes
 from relaxc.worker.replica_average import ReplicaAverage
 from relaxc.worker.replicated_gradients import ReplicatedGradients
 from relaxc.worker.setup.checks import AttachOptions
 from relaxc.worker.shared_skips import SharedSkips
+from relaxc.worker.skip_detector import SkipDetector
 from relaxc.worker.state.fitting import fit_state
 from relaxc.worker.state.loading import load_state, reset_state
 from relaxc.worker.state.state import Progress, State
 from relaxc.worker.state.taking import free_device, take_dropped, take_kept
+from relaxc.worker.step_gradients import StepGradients
 
 
 class Phase(Enum):
@@ -99,10 +100,11 @@ class BaseWorker:
         if training.optimizers and not scheduled.manifest.has_asynchronous_exchanges:  # The loops must stay in step.
             connection.failures.loop.count_calls = partial(count_user_calls, self.options.group, of_all=True)
         self.backward = BackwardPass(plan, self.options)
-        self.passes = Passes(plan)
+        self.skip_detector = SkipDetector(plan)
+        self._step_gradients = StepGradients(plan)
         self.checks = LoopChecks(plan, self.options)
         self.replica_average = ReplicaAverage(training.model, scheduled, connection.host)
-        self._skips = SharedSkips(len(training.optimizers), scheduled, connection)
+        self._shared_skips = SharedSkips(len(training.optimizers), scheduled, connection)
         self._replicated = ReplicatedGradients(training, scheduled, connection)
         connection.start()
 
@@ -186,8 +188,8 @@ class BaseWorker:
             self.checks.state_loaded()
         self.programs.release_temporaries()
         self.programs.resume_async()
-        self.passes.expect_no_step()
-        self._skips.forget()
+        self.skip_detector.expect_no_step()
+        self._shared_skips.forget()
 
     def _reorder_buckets(self) -> None:
         """Continue with buckets in the order of the last pass. The state is saved and loaded, so no result changes."""
@@ -237,7 +239,7 @@ class BaseWorker:
             self.programs.quiesce(applies_received_rounds)
             self.programs.drain()
             self.checks.replicas.finish()
-            self._skips.drain()
+            self._shared_skips.drain()
 
     def close(self) -> None:
         """End the threads and remove the hooks, without waiting for other workers. The weights stay as they are."""

@@ -13,7 +13,7 @@ from ports import free_port
 from torch import nn
 
 import relaxc
-from relaxc.worker import passes
+from relaxc.worker import skip_detector
 
 LATE = "relax gradients { delay = 1, compensate = none }"
 
@@ -23,7 +23,7 @@ def warnings_of(rank: int, _workers: int, spec: str, drops: bool) -> list[str]:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(spec).attach(model, optimizer)
-    with patch.object(passes, "warn_once") as warn_once:
+    with patch.object(skip_detector, "warn_once") as warn_once:
         for t in range(2):
             if drops:
                 loops.loss(model, loops.batch(rank, 10 + t)).backward()
@@ -42,7 +42,7 @@ def test_a_dropped_pass_gets_a_warning_unless_the_feedback_is_capped(
     pool: Pool, spec: str, drops: bool, warns: bool
 ) -> None:
     for warnings in pool.run(warnings_of, 2, spec, drops):
-        assert set(warnings) == ({passes.UNCAPPED_FEEDBACK} if warns else set())
+        assert set(warnings) == ({skip_detector.UNCAPPED_FEEDBACK} if warns else set())
 
 
 def gan(rank: int, _workers: int) -> list[float]:

@@ -335,7 +335,7 @@ def train(
         plan = relaxc.compile(spec, model=model)
     relaxed = plan.attach(model, optimizer)
     if broken:  # The kernels must get the NaN. `SharedSkips` would replace it by zeros, which test_skipped_steps tests.
-        relaxed._worker._skips._by_index.clear()
+        relaxed._worker._shared_skips._by_index.clear()
     seen = []
     for iteration in range(ITERATIONS):
         model(rank, iteration, broken).backward()

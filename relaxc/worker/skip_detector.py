@@ -1,23 +1,19 @@
-"""Tracks the gradients from the end of a backward pass to the optimizer step, and detects a skipped step.
+"""Detects a step that the loop has skipped, by watching a gradient from the end of a backward pass to the step.
 
 With local gradients one worker may drop its gradients and skip the step alone, for example because their norm is
-large. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
+large. The other workers then wait for its part of the step's exchanges, so `SkipDetector` reports the skip.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
 
 from relaxc.base.log import warn_once
-from relaxc.base.torch_compat.sharded_parameter import local_gradient, set_local_gradient
-from relaxc.build import native
+from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.model.parameters import change_mark
-from relaxc.model.training_objects import add_momentum_buffers
 from relaxc.plan.manifest import Manifest
 from relaxc.worker.connection import ConnectedPlan
 
@@ -36,11 +32,10 @@ class UnusedGradient(NamedTuple):
     mark: object
 
 
-class Passes:
-    """Notices a backward pass that no step follows, and prepares the gradients for a step."""
+class SkipDetector:
+    """Notices a backward pass that no step follows."""
 
     def __init__(self, plan: ConnectedPlan) -> None:
-        self._sources = plan.connection.sources
         self._optimizers = plan.checked.training.optimizers
         self._programs = programs = plan.connection.programs
         has_exchanges = any(group.program.transfers for group in programs.lockstep_groups)
@@ -48,15 +43,11 @@ class Passes:
         """The parameters for whose steps other workers may wait."""
         self._unused: UnusedGradient | None = None
         """The gradient of one of `_awaited`, after a pass that no step has followed."""
-        self._hidden: dict[int, list[tuple[torch.Tensor, torch.Tensor | None]]] = {}
-        """By optimizer, the gradients that its running step must not see."""
         self.has_changed_state = False
         """Whether a backward pass has changed the state of the plan, and no step has followed."""
         self.passes_since_step = 0
         """The passes outside of no_sync() since the last step of the model's own optimizers."""
         self._has_uncapped_feedback = _has_uncapped_feedback(plan.scheduled.manifest)
-
-    # --- skipped steps
 
     def after_backward(self, has_exchanged: bool) -> None:
         self.has_changed_state = has_exchanged
@@ -98,40 +89,6 @@ class Passes:
         """Don't report a skipped step for the last pass. In a GAN, a pass of the critic may serve the generator."""
         self._unused = None
         self.has_changed_state = False
-
-    # --- steps
-
-    @contextmanager
-    def lending_gradients(self) -> Iterator[None]:
-        """Within the block, let the kernels read and write `.grad` of the parameters."""
-        lent = [local_gradient(source.parameter) for source in self._sources]
-        for source, gradient in zip(self._sources, lent, strict=True):
-            source.grad = gradient
-        try:
-            yield
-        finally:
-            for source, gradient in zip(self._sources, lent, strict=True):
-                if source.grad is not gradient:
-                    set_local_gradient(source.parameter, source.grad)
-                source.grad = None
-
-    def hide(self, index: int, sources: Sequence[native.GradientSource]) -> None:
-        """Set `.grad` to None, so that optimizer `index` skips `sources`, as every optimizer of torch then does.
-
-        A fused SGD also gets the momentum buffers that it would otherwise miss.
-        """
-        self.unhide(index)
-        self._hidden[index] = [(source.parameter, source.parameter.grad) for source in sources]
-        for source in sources:
-            source.parameter.grad = None
-        optimizer = self._optimizers[index]
-        for group in optimizer.param_groups:
-            if group.get("fused") and group.get("momentum") and len(optimizer.state) < len(self._sources):
-                add_momentum_buffers(optimizer, group)
-
-    def unhide(self, index: int) -> None:
-        for parameter, gradient in self._hidden.pop(index, ()):
-            parameter.grad = gradient
 
 
 def _has_uncapped_feedback(manifest: Manifest) -> bool:
