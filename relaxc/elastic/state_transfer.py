@@ -28,9 +28,9 @@ from relaxc.model.training_objects import TrainingObjects
 from relaxc.worker.connection import ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import load_counters, stopped_counters
-from relaxc.worker.state.entries import majority
-from relaxc.worker.state.fitting import depends_on_neighbours, with_all_counters
+from relaxc.worker.state.for_new_workers import depends_on_neighbours, with_all_counters
 from relaxc.worker.state.state import State
+from relaxc.worker.state.tensor_entries import majority
 
 
 class CarriedState(NamedTuple):

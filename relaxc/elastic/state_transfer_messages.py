@@ -38,9 +38,9 @@ from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.worker.connection import ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
-from relaxc.worker.state.entries import RESIDUAL_KINDS
 from relaxc.worker.state.sharding import unwrap
 from relaxc.worker.state.state import CONTROL, Progress, State
+from relaxc.worker.state.tensor_entries import RESIDUAL_KINDS
 
 MESSAGE_BYTES = 1 << 24
 """The largest size of a message. It limits the bytes that an aborted state transfer still sends."""

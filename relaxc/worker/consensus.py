@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from relaxc.base.log import logger
+from relaxc.worker.checkpoint_loading import restart_if_loaded
 from relaxc.worker.lifecycle import Phase
 from relaxc.worker.replica_average import Tensors
-from relaxc.worker.resume import restart_if_loaded
 from relaxc.worker.worker import Worker
 
 

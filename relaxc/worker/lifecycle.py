@@ -34,10 +34,10 @@ from relaxc.worker.replicated_gradients import ReplicatedGradients
 from relaxc.worker.setup.checks import AttachOptions
 from relaxc.worker.shared_skips import SharedSkips
 from relaxc.worker.skip_detector import SkipDetector
-from relaxc.worker.state.fitting import fit_state
-from relaxc.worker.state.loading import load_state, reset_state
+from relaxc.worker.state.for_new_workers import fit_state
+from relaxc.worker.state.from_buffers import free_device, take_dropped, take_kept
 from relaxc.worker.state.state import Progress, State
-from relaxc.worker.state.taking import free_device, take_dropped, take_kept
+from relaxc.worker.state.to_buffers import load_state, reset_state
 from relaxc.worker.step_gradients import StepGradients
 
 

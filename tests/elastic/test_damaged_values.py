@@ -17,7 +17,7 @@ from ports import free_port
 
 from relaxc.elastic import state_transfer_messages
 from relaxc.errors import ExchangeError
-from relaxc.worker.state.entries import entries
+from relaxc.worker.state.tensor_entries import entries
 
 
 def anchors(training: Training) -> list[torch.Tensor]:

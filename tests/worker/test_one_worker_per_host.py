@@ -34,7 +34,7 @@ from relaxc.model.parameters import describe_parameters
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.schedule.memory_use import count_memory
 from relaxc.worker.exchange.gradients import GradientBuckets
-from relaxc.worker.state.entries import entries
+from relaxc.worker.state.tensor_entries import entries
 
 STEPS = 9
 slow = pytest.mark.slow

@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor
 import relaxc
 from benchmarks.fault_tolerance.chaos import task
 from relaxc.tools.hosts import in_host
-from relaxc.worker.state.entries import entries
+from relaxc.worker.state.tensor_entries import entries
 
 LOOP_FOLDERS = tuple(str(Path(relaxc.__file__).parent / name) for name in ("attach", "worker", "comm", "elastic"))
 """A signal can interrupt the calls of the functions in these folders."""

@@ -13,7 +13,8 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.explicit.tensors import Templates, checked_tensor
 from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
 from relaxc.model.training_objects import TrainingObjects
-from relaxc.worker.resume import resume_tensors, tensors_state_dict
+from relaxc.worker.checkpoint_loading import resume_tensors
+from relaxc.worker.checkpoint_saving import tensors_state_dict
 from relaxc.worker.setup.scheduling import selector_warnings
 
 

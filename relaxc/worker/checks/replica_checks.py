@@ -24,7 +24,7 @@ from relaxc.worker.checks.drift import make_sketch, relative_drift
 from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 from relaxc.worker.setup.checks import AttachOptions
-from relaxc.worker.state.entries import majority, replicated_values
+from relaxc.worker.state.tensor_entries import majority, replicated_values
 
 CHECKSUM_TAG = 16
 """No other message of the group `control` has this tag."""

@@ -101,7 +101,7 @@ class ErrorFeedback:
 
 
 class NamedBuffer(NamedTuple):
-    """A flat buffer of a bucket. state/entries.py lists the kinds and names."""
+    """A flat buffer of a bucket. state/tensor_entries.py lists the kinds and names."""
 
     kind: str
     name: str

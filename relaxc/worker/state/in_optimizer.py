@@ -1,6 +1,7 @@
 """Embeds the state of a plan in `optimizer.state_dict()`, under the key "relaxc".
 
-The value of this key is the optimizer's *entry*, not an `Entry` of entries.py. worker/resume.py makes and uses it.
+The value of this key is the optimizer's *entry*, not an `Entry` of tensor_entries.py.
+worker/checkpoint_saving.py makes it, and worker/checkpoint_loading.py uses it.
 
 A script may load its optimizer before a plan is attached. So once `note_loads` has run, each optimizer keeps the
 entry that it has loaded, until a plan takes it.

@@ -12,7 +12,7 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import flat_view
 from relaxc.plan.parameters import Parameter
-from relaxc.worker.state.entries import Key
+from relaxc.worker.state.tensor_entries import Key
 
 KINDS_OF_BLOCKS = frozenset({"owner", "codec"})
 """The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""

@@ -1,12 +1,14 @@
 """The state of a plan on one worker, as plain data: no process group, thread or hook belongs to it.
 
-Residuals are stored without the loss scale. A key has one of the forms in entries.py, or one of these forms:
+Residuals are stored without the loss scale. A key has one of the forms in tensor_entries.py, or one of these:
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     weight/NAME             the weights, if they differ between the workers
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
-not part of the state: it starts again. taking.py snapshots a state, fitting.py adapts it, and loading.py loads it.
+not part of the state: it starts again.
+
+from_buffers.py snapshots a state, for_new_workers.py adapts it, and to_buffers.py loads it.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from typing import Any
 
 from relaxc.plan.manifest import BodyPlan
 from relaxc.worker.connection import ScheduledPlan
-from relaxc.worker.state.entries import Key
+from relaxc.worker.state.tensor_entries import Key
 
 CONTROL = "control/"
 WEIGHT = "weight/"

@@ -9,7 +9,7 @@ from cases import one_in
 from families import FAMILIES
 from pool import Pool
 
-from relaxc.worker.state.taking import take_kept
+from relaxc.worker.state.from_buffers import take_kept
 
 SPECS = {**FAMILIES, "updates": "late_updates"}
 SYNCHRONOUS = [family for family in SPECS if family != "asynchronous"]

@@ -18,7 +18,7 @@ from waiting import until
 
 from relaxc.comm import collectives
 from relaxc.tools.hosts import in_host
-from relaxc.worker.state.entries import entries
+from relaxc.worker.state.tensor_entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",

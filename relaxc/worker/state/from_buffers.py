@@ -1,4 +1,4 @@
-"""Snapshots the `State` of a plan, and keeps or drops its exchanges in flight."""
+"""Snapshots a `State` from the buffers of a plan, and keeps or drops its exchanges in flight."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from relaxc.plan.manifest import BodyPlan, Operand
 from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.state.counters import running_counters, stopped_counters
-from relaxc.worker.state.entries import Key, entries
 from relaxc.worker.state.state import WEIGHT, State
+from relaxc.worker.state.tensor_entries import Key, entries
 
 IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""

@@ -12,8 +12,8 @@ from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.execution.lockstep_group import flatten, take_snapshot
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import control_prefix, with_prefix
-from relaxc.worker.state.entries import RESIDUAL_KINDS, entries
 from relaxc.worker.state.state import CONTROL, State
+from relaxc.worker.state.tensor_entries import RESIDUAL_KINDS, entries
 
 
 def fit_state(state: State, connection: Connection) -> State:

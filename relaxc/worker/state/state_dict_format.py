@@ -25,9 +25,9 @@ from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.exchange.buffers import real_type
 from relaxc.worker.execution.lockstep_group import LockstepGroup
 from relaxc.worker.state.counters import control_prefix
-from relaxc.worker.state.entries import KINDS, Entry, Key, entries, values_of_rank
 from relaxc.worker.state.sharding import DTensorConverter
 from relaxc.worker.state.state import State
+from relaxc.worker.state.tensor_entries import KINDS, Entry, Key, entries, values_of_rank
 
 HOSTS = "hosts"
 """The key of the host of each rank, if the hosts were the workers."""

@@ -1,12 +1,4 @@
-"""Checkpoint and resume: saves a plan's state with the optimizers, and restarts the plan after a load.
-
-The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `asked` from
-`Progress`. Between two steps, the first optimizer's entry also has:
-
-    state       this worker's `State`, with the weights that differ between the workers
-    place       this rank, and then the worker of each rank
-    part        the position of this process within a sharded worker, and the number of these processes
-    checksum    the checksum of the weights in the model
+"""Resumes or restarts a plan after the script has loaded a checkpoint. checkpoint_saving.py describes its entries.
 
 In the first training forward pass after the model or an optimizer was loaded, the workers agree on how to resume:
 
@@ -21,27 +13,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from relaxc.base.log import logger, warn_once
-from relaxc.errors import ExchangeError, RelaxError
+from relaxc.errors import ExchangeError
 from relaxc.model.parameters import gather_over_replica, is_first_process
-from relaxc.plan.enums import Stage
 from relaxc.worker.checks.replica_checks import CHECKSUM
+from relaxc.worker.collective_restart import gather_for_restart, prepare_new_start
 from relaxc.worker.connection import ScheduledPlan
-from relaxc.worker.execution.optimizer_programs import Reached
 from relaxc.worker.lifecycle import BaseWorker, Phase
-from relaxc.worker.restart import gather_for_restart, prepare_new_start
-from relaxc.worker.state.checkpoint import (
+from relaxc.worker.state.for_new_workers import depends_on_neighbours, without_errors
+from relaxc.worker.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
+from relaxc.worker.state.state import State
+from relaxc.worker.state.state_dict_format import (
     FORMAT,
-    INCOMPLETE,
     USE_OPTIMIZER,
     fit_saved,
     from_state_dict,
-    to_state_dict,
 )
-from relaxc.worker.state.counters import with_prefix
-from relaxc.worker.state.fitting import depends_on_neighbours, without_errors
-from relaxc.worker.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
-from relaxc.worker.state.state import State
-from relaxc.worker.state.taking import own_weights, take_kept
 
 LOAD = "load_state_dict()"
 FIRST_WRITE = "a function that changes the weights"
@@ -65,73 +51,6 @@ def finished_iterations(worker: BaseWorker) -> int:
     training = worker.training
     saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
     return int(saved["iterations"] if saved else worker.progress.iterations)
-
-
-# --- saving with the optimizers
-
-
-def make_entry(worker: BaseWorker, with_state: bool) -> LazySavedState | None:
-    """Return the entry for an optimizer's `state_dict()`, or None before the first step."""
-    head = _entry_without_state(worker)
-
-    def read() -> Saved:
-        # Another thread would race with the next step, and a forked process lacks the threads that exchange.
-        is_safe = worker.connection.groups.traffic.is_in_training_thread()
-        return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
-
-    return LazySavedState(read) if head["iterations"] else None
-
-
-def _entry_without_state(worker: BaseWorker) -> dict[str, Any]:
-    progress = worker.progress
-    return {
-        "plan": worker.scheduled.manifest.hash,
-        "iterations": progress.iterations,
-        "asked": dict(progress.asked),
-    }
-
-
-def _read_state(worker: BaseWorker) -> dict[str, Any]:
-    """Return the state, or nothing if the plan has no complete state now. This sends nothing and raises no error."""
-    is_usable = not (worker.connection.is_stopped or worker.connection.failures.has_failed or worker.loads.weights)
-    if not (is_usable and _is_between_steps(worker)):
-        return {}
-    try:
-        with worker.connection.collective("optimizer.state_dict()"):
-            return _entry_of(take_kept(worker.scheduled, worker.connection), worker)
-    except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
-        logger.warning("the optimizer is saved without the plan's state: %s", error)
-    return {}
-
-
-def _is_between_steps(worker: BaseWorker) -> bool:
-    """Whether the plan has a complete state. An open iteration has one until it sends anything or reaches a step."""
-    if worker.options.is_fault_tolerant or worker.phase not in (Phase.OPEN, Phase.TRAINING):
-        return worker.phase is Phase.BETWEEN
-    for programs in worker.programs.per_optimizer:
-        has_begun = programs.reached is Reached.STARTED and not programs.has_work(Stage.START)
-        awaits_step = worker.phase is Phase.TRAINING and programs.backwards
-        if awaits_step or not (has_begun or programs.reached is Reached.IDLE):
-            return False
-    return not (worker.backward.is_open or worker.skip_detector.has_changed_state)
-
-
-def _entry_of(state: State, worker: BaseWorker) -> dict[str, Any]:
-    scheduled = worker.scheduled
-    state = state.updated(own_weights(scheduled))
-    for group in worker.programs.lockstep_groups:
-        # The workers are in different asynchronous rounds, and must agree on the number of the next one.
-        state = state.updated(with_prefix(group, {f"runs/{block}": 0.0 for block in group.async_exchanges}))
-    return {
-        "state": {"format": FORMAT, "shared": state.shared, "private": state.private, "passes": state.passes},
-        "place": _place(scheduled),
-        "part": list(scheduled.parameters.part),
-        "checksum": worker.weights_checksum(),
-    }
-
-
-def _place(scheduled: ScheduledPlan) -> list[int]:
-    return [scheduled.hosts.rank, *scheduled.workers.by_rank]
 
 
 # --- restarting after a load
@@ -183,7 +102,7 @@ def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call
     """
     scheduled = worker.scheduled
     state, problem = _check_entry(saved, worker, follows_pass)
-    is_own = saved.get("place") == _place(scheduled)
+    is_own = saved.get("place") == scheduled.place
     checksums = saved.get("checksum", 0), worker.weights_checksum()
     own = LoadReport(problem, saved.get("iterations", -1), is_own, *checksums)
     reports = [LoadReport(*report) for report in gather_for_restart(worker, call, own)]
@@ -218,7 +137,7 @@ def _check_entry(saved: Saved, worker: BaseWorker, follows_pass: bool) -> tuple[
     if saved["state"]["format"] != FORMAT or saved["part"] != list(scheduled.parameters.part):
         return None, "the state belongs to another shard or version of relaxc"
     state = state_of_entry(saved)
-    if saved["place"] != _place(scheduled):
+    if saved["place"] != scheduled.place:
         state = without_errors(state, scheduled, worker.connection)
     try:
         return fit_saved(state, scheduled, worker.connection), ""
@@ -243,24 +162,7 @@ def why_not_resumable(reports: Sequence[LoadReport], scheduled: ScheduledPlan) -
     return ""
 
 
-# --- `AttachedPlan.state_dict`, for torch.distributed.checkpoint and for other numbers of workers
-
-
-def state_dict(worker: BaseWorker) -> dict[str, Any]:
-    """See AttachedPlan.state_dict."""
-    if not worker.is_step_aborted:
-        with worker.connection.collective():
-            restart_if_loaded(worker)
-            worker.programs.quiesce()
-            state = take_kept(worker.scheduled, worker.connection)
-            if worker.programs.async_exchanges is not None:
-                # A worker that continued now could complete a round that a slower worker would still save as applied.
-                worker.programs.async_exchanges.barrier()
-                worker.programs.resume_async()
-            values = to_state_dict(state, worker.scheduled, worker.connection)
-            return values | worker.checks.resumed.checksums()
-    logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
-    return {INCOMPLETE: 1}
+# --- `AttachedPlan.load_state_dict`, for torch.distributed.checkpoint and for other numbers of workers
 
 
 def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
@@ -277,13 +179,6 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
 
 
 # --- `relaxc.Exchange`, whose worker has neither a model nor an optimizer
-
-
-def tensors_state_dict(worker: BaseWorker) -> dict[str, Any]:
-    """See Exchange.state_dict."""
-    scheduled, connection = worker.scheduled, worker.connection
-    with connection.collective():
-        return to_state_dict(take_kept(scheduled, connection), scheduled, connection)
 
 
 def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:

@@ -1,4 +1,4 @@
-"""Loads a `State` into a plan, or resets the plan to its initial state. Only `BaseWorker` calls these functions."""
+"""Writes a `State` into the buffers of a plan, or resets them. Only `BaseWorker` calls these functions."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import torch
 from relaxc.model.parameters import copy_into_weights
 from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.state.counters import load_counters
-from relaxc.worker.state.entries import entries
 from relaxc.worker.state.state import WEIGHT, State
+from relaxc.worker.state.tensor_entries import entries
 
 
 @torch.no_grad()

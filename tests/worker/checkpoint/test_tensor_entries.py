@@ -8,7 +8,7 @@ import torch
 from pool import Pool
 from waiting import drain
 
-from relaxc.worker.state.entries import entries
+from relaxc.worker.state.tensor_entries import entries
 
 pytestmark = pytest.mark.slow
 
