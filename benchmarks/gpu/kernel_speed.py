@@ -22,7 +22,7 @@ from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec
 from relaxc.plan.routes import Kernel
-from relaxc.worker.setup.kernels import _launch
+from relaxc.worker.setup.kernel_loading import _launch
 
 ELEMENTS, ROUNDS = 25_000_000, 15
 COPY_BYTES = 8

@@ -19,8 +19,8 @@ from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime
 from relaxc.elastic.membership import Membership
 from relaxc.plan.manifest import Manifest, decode
-from relaxc.worker.setup.checks import training_objects
-from relaxc.worker.setup.kernels import has_kernels
+from relaxc.worker.setup.argument_checks import training_objects
+from relaxc.worker.setup.kernel_loading import has_kernels
 from relaxc.worker.state.in_optimizer import note_loads
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from relaxc.build import native, nvrtc
 from relaxc.build.runtime_library import load_runtime
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import RelaxError
-from relaxc.worker.setup.kernels import KernelFiles, cuda_version
+from relaxc.worker.setup.kernel_loading import KernelFiles, cuda_version
 
 SPECS = ("four_bits", "topk", "diloco")
 """The specs of the self-test. Their kernels quantize, select the largest elements, and update weights and states."""

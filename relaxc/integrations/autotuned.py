@@ -31,7 +31,7 @@ from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_rea
 from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
 from relaxc.model.training_objects import parameters_of
 from relaxc.predict.efficiency import DDP
-from relaxc.worker.setup.checks import trains_torchscript
+from relaxc.worker.setup.argument_checks import trains_torchscript
 from relaxc.worker.worker import Worker
 
 TORCH_DDP = "torch's DDP"

@@ -11,11 +11,11 @@ import torch
 from relaxc.comm.failure import FailureMonitor
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.plan.schedule.plan_schedule import Schedule
-from relaxc.worker.connection import ConnectedPlan, ScheduledPlan
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.connected_plan import ConnectedPlan, ScheduledPlan
+from relaxc.worker.setup.argument_checks import AttachOptions
+from relaxc.worker.setup.attach_sequence import join_workers, make_connection
 from relaxc.worker.setup.consistency import failing_together
 from relaxc.worker.setup.scheduling import schedule_model
-from relaxc.worker.setup.steps import join_workers, make_connection
 
 OBSERVED_STEP = 2
 """The step whose order of gradients counts. In the first step, DDP's buckets don't yet follow the backward pass."""

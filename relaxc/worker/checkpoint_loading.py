@@ -17,7 +17,7 @@ from relaxc.errors import ExchangeError
 from relaxc.model.parameters import gather_over_replica, is_first_process
 from relaxc.worker.checks.replica_checks import CHECKSUM
 from relaxc.worker.collective_restart import gather_for_restart, prepare_new_start
-from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.connected_plan import ScheduledPlan
 from relaxc.worker.lifecycle import BaseWorker, Phase
 from relaxc.worker.state.for_new_workers import depends_on_neighbours, without_errors
 from relaxc.worker.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry

@@ -23,15 +23,15 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.model.parameters import is_first_process
 from relaxc.model.training_objects import TrainingObjects
-from relaxc.worker.backward import BackwardPass
+from relaxc.worker.backward_pass import BackwardPass
 from relaxc.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
 from relaxc.worker.checks.loop_checks import LoopChecks
-from relaxc.worker.connection import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.clipping_and_overflows import ReplicatedGradients
+from relaxc.worker.connected_plan import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.metrics import RunMetrics
 from relaxc.worker.replica_average import ReplicaAverage
-from relaxc.worker.replicated_gradients import ReplicatedGradients
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.shared_skips import SharedSkips
 from relaxc.worker.skip_detector import SkipDetector
 from relaxc.worker.state.for_new_workers import fit_state

@@ -15,7 +15,7 @@ from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.model.parameters import change_mark
 from relaxc.plan.manifest import Manifest
-from relaxc.worker.connection import ConnectedPlan
+from relaxc.worker.connected_plan import ConnectedPlan
 
 UNCAPPED_FEEDBACK = (
     "two backward passes have exchanged their gradients without a step between them. If the loop drops the gradients "

@@ -10,7 +10,7 @@ import torch
 from relaxc.base.torch_compat.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.build import native
 from relaxc.model.training_objects import add_momentum_buffers
-from relaxc.worker.connection import ConnectedPlan
+from relaxc.worker.connected_plan import ConnectedPlan
 
 
 class StepGradients:

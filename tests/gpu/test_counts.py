@@ -38,7 +38,7 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
             model(True).backward()
             optimizer.step()
 
-    with gpu.settings(skip_kernels=1), patch("relaxc.worker.setup.kernels._self_test"):
+    with gpu.settings(skip_kernels=1), patch("relaxc.worker.setup.kernel_loading._self_test"):
         relaxed = scaled.attach(model, optimizer, transport="gloo")
         two_steps()
         drain(relaxed._worker.connection)

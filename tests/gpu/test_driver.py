@@ -18,7 +18,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import RelaxError
 from relaxc.plan.parameters import Parameter
 from relaxc.worker.exchange import kernel_calls
-from relaxc.worker.setup.kernels import device_library
+from relaxc.worker.setup.kernel_loading import device_library
 
 pytestmark = gpu.only_mock_gpu
 

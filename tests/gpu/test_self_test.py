@@ -21,7 +21,7 @@ from relaxc.build import nvrtc
 from relaxc.build.kernels import CUDA_SOURCE
 from relaxc.cli.doctor import examine
 from relaxc.cli.finding import Level
-from relaxc.worker.setup.kernels import KernelFiles
+from relaxc.worker.setup.kernel_loading import KernelFiles
 
 SHAPES = {"a": (9, 37), "b": (1,)}
 SPEC = "relax gradients { compress = 8bit }"

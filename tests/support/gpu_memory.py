@@ -66,7 +66,7 @@ def added_bytes(
     with ExitStack() as stack:
         if gpu.IS_MOCK:
             stack.enter_context(gpu.settings(skip_kernels=1))
-            stack.enter_context(patch("relaxc.worker.setup.kernels._self_test"))
+            stack.enter_context(patch("relaxc.worker.setup.kernel_loading._self_test"))
         trained: nn.Module = model
         attached = None
         if spec == DDP:

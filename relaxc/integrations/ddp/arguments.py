@@ -19,7 +19,7 @@ def sort_arguments(
         ModelError: (RX0457) The arguments name several groups.
     """
     from relaxc.attach.plan import Plan
-    from relaxc.worker.setup.checks import process_group
+    from relaxc.worker.setup.argument_checks import process_group
 
     names = inspect.signature(Plan.attach).parameters.keys() - {"self", "model"}
     attach_args = {name: value for name, value in kwargs.items() if name in names}

@@ -23,7 +23,7 @@ from relaxc.integrations.explicit.averager import TensorAverager
 from relaxc.integrations.explicit.hook import ExchangeHook
 from relaxc.integrations.explicit.tensors import Tensors, as_list, checked_tensors, refuse_other_shards, templates_of
 from relaxc.integrations.run.unsupported import connected_exchanges
-from relaxc.worker.setup.checks import process_group
+from relaxc.worker.setup.argument_checks import process_group
 
 
 class PendingMeans:

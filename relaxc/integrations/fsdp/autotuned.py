@@ -20,7 +20,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.autotuned import has_plain_steps, stay_with_torch, unsupported_ranks_reason
 from relaxc.integrations.fsdp.passes import ShardedPasses
 from relaxc.model.parameters import ModelParameters, read_parameters, read_trained
-from relaxc.worker.setup.checks import check_meshes
+from relaxc.worker.setup.argument_checks import check_meshes
 
 TORCH_FSDP = "torch's FSDP2"
 HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), before a plan has averaged them"

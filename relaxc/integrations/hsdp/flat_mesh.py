@@ -174,7 +174,7 @@ def suggest_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
 def _refuse_unsupported(model: nn.Module) -> None:
     """Raise the ModelError that would end a run with `--shards`, or keep it from a plan."""
     from relaxc.model.parameters import read_parameters
-    from relaxc.worker.setup.checks import check_sharding
+    from relaxc.worker.setup.argument_checks import check_sharding
 
     for reason in filter(None, map(unsupported_mesh_reason, fsdp_groups(model).values())):
         raise ModelError("RX0490", reason, OWN_MESH)

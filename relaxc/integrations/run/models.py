@@ -34,7 +34,7 @@ from relaxc.model.parameters import DTYPES, read_parameters
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.training_objects import parameters_of
 from relaxc.plan.parameters import Parameter, plain_name
-from relaxc.worker.setup.checks import trains_torchscript
+from relaxc.worker.setup.argument_checks import trains_torchscript
 
 EXCHANGED_FRACTION = 0.9
 """The fraction of the trained elements that DDP, FSDP2 or ZeRO must exchange. The other elements may be outside of the

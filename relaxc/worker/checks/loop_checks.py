@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from relaxc.worker.checks.misuse import WATCHED_ITERATIONS, StepChecks, first_checks
 from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
-from relaxc.worker.connection import ConnectedPlan
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.connected_plan import ConnectedPlan
+from relaxc.worker.setup.argument_checks import AttachOptions
 
 
 class LoopChecks:

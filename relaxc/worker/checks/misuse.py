@@ -26,7 +26,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import is_attached, local_shard
 from relaxc.model.remedies import begin_again, name_the_scaler
 from relaxc.model.training_objects import TrainingObjects, parameters_of
-from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.connected_plan import Connection, ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 
 WATCHED_ITERATIONS = 20

@@ -13,7 +13,7 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.plan.enums import Stage
-from relaxc.worker.asynchronous.async_exchanges import AsyncExchanges
+from relaxc.worker.asynchronous.exchange_manager import AsyncExchanges
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.transfers import TransferCache
 from relaxc.worker.execution.executor import multiply_gradients

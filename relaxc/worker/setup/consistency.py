@@ -30,8 +30,8 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.plan.schedule.transfers import Piece
 from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_unsupported_reason
-from relaxc.worker.connection import CheckedModel, ScheduledPlan
-from relaxc.worker.setup.checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
+from relaxc.worker.connected_plan import CheckedModel, ScheduledPlan
+from relaxc.worker.setup.argument_checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.worker.setup.facts import Facts, difference, hash_of
 from relaxc.worker.setup.scheduling import compare_traces, trace_facts
 from relaxc.worker.state.in_optimizer import forget_loads, loaded_entry

@@ -13,9 +13,9 @@ from relaxc.errors import ModelError
 from relaxc.plan.schedule.memory_use import bucket_operands, count_memory
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket
 from relaxc.plan.schedule.transfers import has_messages_per_version
-from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.connected_plan import ScheduledPlan
 from relaxc.worker.exchange.buffers import make_memory
-from relaxc.worker.setup.hosts import host_buckets
+from relaxc.worker.setup.host_connection import host_buckets
 
 MEMINFO = Path("/proc/meminfo")
 CGROUP = Path("/sys/fs/cgroup")

@@ -8,7 +8,7 @@ import torch
 
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import BodyPlan
-from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.connected_plan import Connection, ScheduledPlan
 from relaxc.worker.execution.lockstep_group import flatten, take_snapshot
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import control_prefix, with_prefix

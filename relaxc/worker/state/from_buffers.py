@@ -10,7 +10,7 @@ import torch
 from relaxc.model.parameters import flat_view
 from relaxc.plan.enums import OperationKind
 from relaxc.plan.manifest import BodyPlan, Operand
-from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.connected_plan import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.state.counters import running_counters, stopped_counters
 from relaxc.worker.state.state import WEIGHT, State

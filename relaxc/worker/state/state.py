@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from relaxc.plan.manifest import BodyPlan
-from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.connected_plan import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
 CONTROL = "control/"

@@ -13,7 +13,7 @@ from relaxc.compiler.analysis import encodings
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.worker.setup.kernels import large_block_warnings
+from relaxc.worker.setup.kernel_loading import large_block_warnings
 
 TOPK = "relax gradients {} {{ compress = topk(1%) }}\n"
 

@@ -29,7 +29,7 @@ from relaxc.errors import BuildError, ModelError, RelaxError
 from relaxc.model.parameters import read_parameters
 from relaxc.plan.message_layout import Field
 from relaxc.plan.parameters import Parameter
-from relaxc.worker.setup import kernels as devices
+from relaxc.worker.setup import kernel_loading as devices
 from relaxc.worker.setup import memory_check
 
 CUDA0 = torch.device("cuda", 0)

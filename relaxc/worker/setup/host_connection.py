@@ -15,12 +15,12 @@ from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
 from relaxc.plan.schedule.hosts import Placement, Unsupported, unsupported_by_plan
-from relaxc.worker.connection import CheckedModel, HostConnection, ScheduledPlan
+from relaxc.worker.connected_plan import CheckedModel, HostConnection, ScheduledPlan
 from relaxc.worker.exchange.host_mean import HostMean
 from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
-from relaxc.worker.setup.binding import make_engine
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.setup.consistency import prefers_nccl_within_host
+from relaxc.worker.setup.runtime_objects import make_engine
 
 BUCKETS = 16
 """The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""

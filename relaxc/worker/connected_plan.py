@@ -1,4 +1,4 @@
-"""The data classes that the three steps of `plan.attach` return (setup/steps.py), such as `Connection`."""
+"""The data classes that the three steps of `plan.attach` return (setup/attach_sequence.py), such as `Connection`."""
 
 from __future__ import annotations
 

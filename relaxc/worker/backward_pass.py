@@ -10,11 +10,11 @@ import torch
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import Gradients
-from relaxc.worker.connection import ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.connected_plan import ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
-from relaxc.worker.host_processes import HostProcesses
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.host_coordination import HostProcesses
+from relaxc.worker.setup.argument_checks import AttachOptions
 
 
 class Countdown:

@@ -17,9 +17,9 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.asynchronous.async_exchange import AsyncExchange
-from relaxc.worker.asynchronous.async_exchanges import AsyncExchanges
+from relaxc.worker.asynchronous.exchange_manager import AsyncExchanges
 from relaxc.worker.asynchronous.matchmaking import Matchmaker
-from relaxc.worker.connection import CheckedModel, ScheduledPlan
+from relaxc.worker.connected_plan import CheckedModel, ScheduledPlan
 from relaxc.worker.exchange.buffers import make_memory
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.offload import OffloadedBucket

@@ -27,8 +27,8 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
-from relaxc.worker.connection import Connection, ScheduledPlan
-from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.setup.argument_checks import AttachOptions
 
 
 class HostProcesses:

@@ -1,4 +1,4 @@
-"""Runs the three steps of `plan.attach`, and logs what they have set up. worker/connection.py has their results.
+"""Runs the three steps of `plan.attach`, and logs what they have set up. worker/connected_plan.py has their results.
 
 `check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
 belongs to one set of connected workers: both are repeated after each membership change.
@@ -43,16 +43,16 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.hosts import Placement, Unsupported
 from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
-from relaxc.worker.connection import CheckedModel, Connection, ScheduledPlan
+from relaxc.worker.connected_plan import CheckedModel, Connection, ScheduledPlan
 from relaxc.worker.exchange.gradients import GradientBuckets
 from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.exchange.transfers import TransferCache
-from relaxc.worker.setup.binding import bind_bucket, make_engine, make_programs
-from relaxc.worker.setup.checks import AttachOptions, check_optimizers, check_sharding
+from relaxc.worker.setup.argument_checks import AttachOptions, check_optimizers, check_sharding
 from relaxc.worker.setup.consistency import compare_workers, confirm_success, need_of_gloo
-from relaxc.worker.setup.hosts import connect_host, why_hosts_are_not_workers
-from relaxc.worker.setup.kernels import KernelFiles, large_block_warnings, load_kernels
+from relaxc.worker.setup.host_connection import connect_host, why_hosts_are_not_workers
+from relaxc.worker.setup.kernel_loading import KernelFiles, large_block_warnings, load_kernels
 from relaxc.worker.setup.memory_check import check_cpu_memory, check_memory
+from relaxc.worker.setup.runtime_objects import bind_bucket, make_engine, make_programs
 from relaxc.worker.setup.scheduling import mixing_warnings, schedule_model, selector_warnings
 
 
