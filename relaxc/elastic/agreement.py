@@ -1,29 +1,19 @@
-"""Runs the membership protocol for one process: declares processes failed, and appends its records to the log."""
+"""Runs the membership protocol for one process: follows the views, and decides which records to write."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from math import inf
-from typing import NamedTuple
 
 import msgspec
 
 from relaxc.base.log import logger
 from relaxc.comm.failure_detector import (
-    ENDED,
-    Answer,
-    FailureDetector,
-    History,
     Lost,
-    NoAnswer,
-    Poller,
     Process,
     Tracker,
     WaitLog,
-    own_socket,
 )
 from relaxc.comm.network_interface import REACH_EACH_OTHER
 from relaxc.elastic.protocol import (
@@ -32,7 +22,6 @@ from relaxc.elastic.protocol import (
     Done,
     Join,
     Leave,
-    LinkReport,
     Member,
     Record,
     Report,
@@ -41,177 +30,13 @@ from relaxc.elastic.protocol import (
     preferred_view,
     refusal,
 )
-from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, parse_log
+from relaxc.elastic.store import RunStore
+from relaxc.elastic.verdicts import MAX_ANSWER_AGE, Limits, Timers, Verdicts
 from relaxc.errors import ExchangeError
 from relaxc.worker.setup.facts import Facts
 
-LINK_REPORT_TIME = 2.5
-"""Seconds in which a process that is alive reads that it was named, asks all others and writes its `LinkReport`."""
-MAX_ANSWER_AGE = 3.5
-"""Seconds for which an answer shows that a link works."""
-
 RETURN_TIME = 2.0
 """Seconds that the members of a run need to find a restarted store. No new run begins in a store during this time."""
-
-RETRY_INTERVAL = 0.1
-"""Seconds between two attempts to reach the store."""
-CHECKS_PER_VIEW_READ = 10
-"""After this many reads of the log, the published view is read too, and rank 0 writes the iteration."""
-SPEEDUP_WHILE_WAITING = 5
-"""The log is read this many times as often while the training thread waits."""
-EXIT_TIMEOUT = 2.0
-"""Seconds to wait for a thread before the process ends."""
-
-
-class Limits(NamedTuple):
-    """The arguments `silent` and `timeout` of `relaxc.membership`, in seconds."""
-
-    silent: float
-    timeout: float
-
-
-class Timers(dict[Hashable, float]):
-    """Measures for how long conditions have been true."""
-
-    def seconds(self, key: Hashable, condition: bool) -> float:
-        """Return for how long `condition` has been true in all calls with this key, or -1 if it is false."""
-        if not condition:
-            self.pop(key, None)
-            return -1.0
-        now = time.monotonic()
-        return now - self.setdefault(key, now)
-
-
-class Verdicts:
-    """Decides for one process in one view which processes to ask, and which to declare lost.
-
-    A silent socket doesn't prove that its process is lost, since the asking process may be the one that is cut off. So
-    a member first names the silent process in its `LinkReport`. If the named process still reaches the store, it asks
-    all others and writes its own `LinkReport`. For example, rank 0 names ranks 1 and 2. If these ranks write no report,
-    they are lost. If both report that they miss only rank 0, then rank 0 has the most broken links, and is lost.
-    """
-
-    def __init__(self, member: Member, tracker: Tracker, limits: Limits) -> None:
-        self._id = member.id
-        self._tracker = tracker
-        self._limits = limits
-        self._timers = Timers()
-
-    def _others(self, tally: Tally) -> dict[str, Member]:
-        """Return the processes that this process has to reach. An applicant need not reach other applicants."""
-        others = tally.present | tally.applicants if self._id in tally.present else tally.present
-        return {id: member for id, member in others.items() if id != self._id}
-
-    def histories(self, tally: Tally) -> dict[str, History]:
-        return {id: self._tracker[member.process] for id, member in self._others(tally).items()}
-
-    def to_ask(self, tally: Tally, waits_since: float | None) -> dict[Process, float]:
-        """Return the processes to ask, each with a time. A process is asked only if its last question was earlier.
-
-        While all is well, each process asks only the next one. `waits_since` is the time at which this process began
-        to wait for all others, or None. All times are seconds of the monotonic clock.
-        """
-        ids = list(tally.present)
-        now = time.monotonic()
-        others = self._others(tally)
-        named = {other for id in tally.links for other in tally.unreached(id)}
-        has_broken_link = self._id in named or not tally.unreached(self._id).isdisjoint(ids)
-        asks_all = waits_since is not None or has_broken_link or tally.owes_link_report(self._id)
-        interval = min(max(len(others) / 20, 0.25), 2.0)  # about 20 questions a second
-        due = max(now - interval, waits_since or -inf)
-        times = {id: due for id, h in self.histories(tally).items() if asks_all or id in named or not _answers(h)}
-        if self._id in ids and len(ids) > 1:
-            times[ids[(ids.index(self._id) + 1) % len(ids)]] = max(due, now - 0.25)
-        return {others[id].process: since for id, since in times.items()}
-
-    def links(self, tally: Tally) -> list[LinkReport]:
-        """Return this process's `LinkReport`, unless the log has an up-to-date one."""
-        histories = self.histories(tally)
-        old = tally.links.get(self._id)
-        unreached = tuple(id for id, history in histories.items() if history.no_answer is not None)
-        has_asked_all = all(time.monotonic() - h.asked < MAX_ANSWER_AGE for h in histories.values())
-        if tally.owes_link_report(self._id) and has_asked_all:
-            return [LinkReport(self._id, unreached, tally.count)]
-        has_changed = set(unreached) != tally.unreached(self._id)
-        return [LinkReport(self._id, unreached, old.seen if old else 0)] if has_changed else []
-
-    def of_present_process(self, tally: Tally, is_active: bool) -> list[Lost]:
-        """Return the verdicts of a member, or of a process that has joined.
-
-        `is_active` tells whether this process trains or waits for the next view. An inactive process declares no
-        member late, since all members may have paused together.
-        """
-        reasons = dict(self._unreached(tally))
-        if is_active and tally.view.rank(self._id) is not None:
-            reasons = dict(self._late(tally)) | reasons
-        return [Lost(id, self._id, reason) for id, reason in reasons.items()]
-
-    def of_applicant(self, tally: Tally) -> list[Lost]:
-        """Return the verdicts of an applicant, which may itself be the process without a network.
-
-        It declares the members lost only if none of them answers or writes to the store, as after a restart of all.
-        """
-        silent = self._limits.silent
-        histories = self.histories(tally)
-        all_unresponsive = all(h.no_answer is not None and tally.owes_link_report(id) for id, h in histories.items())
-        if self._timers.seconds("unresponsive", all_unresponsive) < max(silent, LINK_REPORT_TIME):
-            return []
-        return [Lost(id, self._id, f"it has not answered for {silent:g} s") for id in histories]
-
-    def _unreached(self, tally: Tally) -> Iterator[tuple[str, str]]:
-        """Yield the processes to exclude because they don't answer, with the reason."""
-        silent = self._limits.silent
-        histories = self.histories(tally)
-        named = tally.unreached(self._id)
-        ended = {id for id, history in histories.items() if history.verdict(inf) == ENDED}
-        # If most processes refuse connections at once, a firewall of this host may be the cause.
-        trusts_refusals = 2 * len(ended & tally.processes.keys()) <= len(tally.processes)
-        worst_connected = tally.worst_connected() if named else None
-        worst, other_ends = worst_connected or ("", [])
-        for id, history in histories.items():
-            had_time_to_report = self._timers.seconds(("named", id), id in named) >= LINK_REPORT_TIME
-            owes_report = id in named and tally.owes_link_report(id)
-            is_report_overdue = self._timers.seconds(("owes report", id), owes_report) >= LINK_REPORT_TIME
-            if id in ended and (trusts_refusals or is_report_overdue or id in tally.applicants):
-                yield id, ENDED
-            elif id in tally.applicants:
-                if history.silence >= silent:
-                    yield id, f"the members can't connect to it at {tally.applicants[id].process.address}"
-            elif is_report_overdue and (history.silence >= silent or history.no_answer is NoAnswer.REFUSED):
-                yield id, f"it has not answered for {silent:g} s" if history.no_answer is NoAnswer.SILENT else ENDED
-            elif had_time_to_report and history.silence >= silent and worst in (id, self._id):
-                names = ", ".join(tally.view.describe(tally.present[other]) for other in other_ends)
-                yield worst, f"it has had no link to {names} for {silent:g} s"
-
-    def _late(self, tally: Tally) -> Iterator[tuple[str, str]]:
-        """Yield the members to exclude although they answer, with the reason."""
-        silent, timeout = self._limits
-        has_reported = self._id in tally.reports
-        for id, history in self.histories(tally).items():
-            is_fresh = history.no_answer is None and time.monotonic() - history.asked < MAX_ANSWER_AGE
-            is_in_old_view = id in tally.present and id not in tally.reports
-            answer = history.answer if is_fresh and is_in_old_view else None
-            is_awaited = has_reported and answer is not None
-            seconds_waiting = self._timers.seconds(("waits", id), is_awaited and answer is not None and answer.waits)
-            may_be_idle = id in tally.leaves and not has_reported  # it leaves, and nobody waits for it yet
-            if answer is not None and _inactive_seconds(answer, history.asked) > timeout and not may_be_idle:
-                yield id, f"it hangs, without a forward pass or a step for {timeout:g} s"
-            elif seconds_waiting > max(silent, LINK_REPORT_TIME):
-                yield id, f"it waits for the others, but has not written to the store for {silent:g} s"
-            elif self._timers.seconds(("awaited", id), is_awaited) > timeout:
-                yield id, f"it was not ready for the next view within {timeout:g} s"
-
-
-def _inactive_seconds(answer: Answer, probed_at: float) -> float:
-    """Return how long a peer has been inactive, minus any overlap with this process's last long pause.
-
-    All members may pause together, for example to save a checkpoint. The first to resume must not evict the others.
-    """
-    return answer.stuck - own_socket().last_pause.overlap(probed_at - answer.stuck, probed_at)
-
-
-def _answers(history: History) -> bool:
-    return history.answer is not None and history.no_answer is None
 
 
 @dataclass
@@ -499,156 +324,3 @@ class Agreement:
             for member in view.members:
                 if member not in self.view.members and self._member in (view.members[0], member):
                     logger.info("%s has joined; the run has %d workers", view.describe(member), len(view.members))
-
-
-def poll_interval(workers: int) -> float:
-    """Return the seconds between two reads of the log. 10 to 100 workers together read it 100 times a second."""
-    return min(max(workers / 100, 0.1), 1.0)
-
-
-class Watcher:
-    """Keeps the `CurrentView` in `watched` up to date. On shard 0 of a member it also runs the `agreement`.
-
-    It starts two threads. The first reads the log, appends this process's records, and connects again when the store
-    was lost. The second asks the liveness sockets, because a question to a silent socket blocks.
-    """
-
-    def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
-        self.iteration = 0
-        """How many iterations this worker has finished."""
-        self.iteration_ended = -inf
-        """When it finished the last one, by the monotonic clock."""
-        self.agreement: Agreement | None = None
-        self.watched: tuple[CurrentView, FailureDetector] | None = None
-        self.tally = Tally(View(0))
-        """The summary of the log that was read last."""
-        self.store = store
-        self._tracker = tracker
-        self._timeout = timeout
-        self._log_text = b""
-        self._checks = 0
-        self._malformed = 0
-        self._restored_at: float | None = None
-        self._is_lost = self._is_stopped = False
-        self._to_ask: dict[Process, float] = {}
-        self.poller = Poller("relaxc membership", self._poll, ends_with=Exception)  # `Membership` raises it
-        self._asker = Poller("relaxc liveness", self._ask)
-        self.poller.start()
-        self._asker.start()
-
-    def stop(self) -> None:
-        """End the threads and the connections to the store."""
-        self._is_stopped = True
-        if self.watched is not None:
-            self.watched[0].has_ended = True
-        self._asker.stop(0)
-        self.store.close(EXIT_TIMEOUT / 2)
-        self.poller.stop(EXIT_TIMEOUT)
-
-    def _due(self) -> list[Process]:
-        return [process for process, since in self._to_ask.items() if self._tracker[process].asked < since]
-
-    def _ask(self) -> float:
-        if due := self._due():
-            were_known = all(self._tracker[process].answer for process in due)
-            self._tracker.ask(due, 0)
-            if not were_known or any(self._tracker[process].no_answer for process in due):
-                self.poller.wake()
-        return 1.0
-
-    def _poll(self) -> float:
-        try:
-            if self.store.connected_at is None:
-                self.store.connect()
-                if self._is_lost:
-                    logger.info("the store is back")
-                self._is_lost = False
-            return self._check()
-        except StoreLostError as error:
-            if self.watched is not None and not self._is_lost and not self._is_stopped:
-                logger.warning("the store is lost (%s); training goes on until the members have to change", error)
-                self._is_lost = True
-            return RETRY_INTERVAL
-
-    def _check(self) -> float:
-        """Read the log, and append the records that follow from it. Return the seconds until the next check."""
-        agreement, watched = self.agreement, self.watched
-        if agreement is not None:
-            self._begin_asking(agreement)  # the answers arrive while the store is read
-            self._check_published(agreement)
-            view = agreement.view
-        elif watched is not None:
-            view = watched[0].view
-        else:
-            return 1.0
-        tally = self._read_log(view)
-        records: list[Record] = []
-        if watched is not None:
-            self._update(*watched, tally)
-            # The agreement judges the liveness sockets itself. Other verdicts are about failed exchanges or shards.
-            verdicts = watched[1].take_verdicts()
-            records += [verdict for verdict in verdicts if verdict.reason != ENDED and not watched[0].is_aborted]
-        if agreement is not None:
-            is_training = time.monotonic() - self.iteration_ended < self._timeout / 2
-            records += agreement.step(tally, self.iteration, is_training)
-        if records:
-            self.store.append(view.number, records)
-        waits = agreement is not None and (agreement.request is not None or agreement.is_done or agreement.leave_reason)
-        has_changed_log = bool(records) and not tally.is_finished and tally.next_view is None
-        has_new_view = agreement is not None and agreement.view != view
-        if has_changed_log or has_new_view:
-            return 0.001
-        return poll_interval(len(tally.processes)) / (SPEEDUP_WHILE_WAITING if waits else 1)
-
-    def _begin_asking(self, agreement: Agreement) -> None:
-        self._to_ask = agreement.to_ask(self.tally) if agreement.view == self.tally.view else {}
-        if self._due():
-            self._asker.wake()
-
-    def _check_published(self, agreement: Agreement) -> None:
-        """Make sure that the store has this process's view, or follow the newer view that it has."""
-        self._checks += 1
-        if self._restored_at != (connected_at := self.store.connected_at):
-            agreement.restore(self.iteration)
-            self._restored_at = connected_at
-        elif self._checks % CHECKS_PER_VIEW_READ == 0 or not agreement.view.number:
-            self.store.read_view()
-            if self.store.published != agreement.view:  # the log has the reason, if this worker was excluded
-                agreement.step(self._read_log(agreement.view), self.iteration, is_training=False)
-                agreement.publish(agreement.view, self.iteration)
-            current, detector = self.watched or (None, None)
-            if current and detector and detector.rank == 0 and current.view == agreement.view and current.begun:
-                self.store.set("iteration", b"%d" % self.iteration)
-
-    def _read_log(self, view: View) -> Tally:
-        text = self.store.get(f"log/{view.number}")
-        if view != self.tally.view:
-            for process in set(self._tracker) - {p for m in view.members for p in (m.process, *m.shards)}:
-                self._tracker.pop(process, None)
-        if (view, text) != (self.tally.view, self._log_text):
-            records, malformed = parse_log(text)
-            if malformed > (self._malformed if view == self.tally.view else 0):
-                logger.warning("the key log/%d of the store has a malformed line, which is skipped", view.number)
-            self.tally = Tally(view, records)
-            self._log_text = text
-            self._malformed = malformed
-        return self.tally
-
-    def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
-        """Tell the training thread whether its view has ended, and abort the connections if a member is missing."""
-        members = current.view.members
-        own = current.view.members[detector.rank].id
-        if tally.view != current.view:
-            current.is_excluded = tally.view.rank(own) is None
-            current.abort()
-            return
-        detector.lost = {rank: tally.lost[m.id] for rank, m in enumerate(members) if m.id in tally.lost}
-        current.is_excluded = own in tally.lost
-        leaves = [iteration for id, iteration in tally.leaves.items() if id != own]
-        current.last_exchange = min([current.last_exchange, *leaves])
-        if len(members) - len(leaves) >= members[0].min_workers:
-            current.last_iteration = min(current.last_iteration, current.last_exchange)
-        if tally.has_ended or current.connection is not self.store.shared:
-            current.has_ended = True
-        if tally.lacks_a_member or current.begun > current.last_iteration:
-            current.abort()

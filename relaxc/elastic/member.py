@@ -11,10 +11,10 @@ from relaxc.base.log import logger
 from relaxc.comm.failure import FailureMonitor, first_line
 from relaxc.comm.failure_detector import WaitLog, own_socket
 from relaxc.comm.process_groups import ProcessGroups
-from relaxc.elastic.agreement import Timers
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.protocol import Tally
 from relaxc.elastic.store import POLL_INTERVAL, StaleViewError
+from relaxc.elastic.verdicts import Timers
 from relaxc.errors import ExchangeError, WorkerLost
 
 GRACE = 0.5

@@ -37,18 +37,12 @@ from relaxc.comm.failure_detector import (
 from relaxc.comm.group_addresses import lazy_gloo
 from relaxc.comm.network_interface import use_interface
 from relaxc.comm.rendezvous import Rendezvous, to_timedelta
-from relaxc.elastic.agreement import (
-    EXIT_TIMEOUT,
-    Agreement,
-    Limits,
-    Request,
-    Timers,
-    Watcher,
-    poll_interval,
-)
+from relaxc.elastic.agreement import Agreement, Request
 from relaxc.elastic.protocol import LEFT, View
 from relaxc.elastic.replica import Replica, ShardedReplica, wait_before_joining
 from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
+from relaxc.elastic.verdicts import Limits, Timers
+from relaxc.elastic.watcher import EXIT_TIMEOUT, Watcher, poll_interval
 from relaxc.errors import ExchangeError
 from relaxc.worker.setup.facts import Facts, hash_of
 

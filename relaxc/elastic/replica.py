@@ -123,7 +123,7 @@ class Replica:
     def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
         """Start the failure detector of a view in which this replica has `rank`.
 
-        `silent` applies to this replica's own shards. agreement.py judges the silence of other members.
+        `silent` applies to this replica's own shards. verdicts.py judges the silence of other members.
         """
         return FailureDetector([member.process for member in view.members], rank, inf, tracker)
 

@@ -19,9 +19,9 @@ from waiting import HANG, until
 
 from relaxc.comm import failure_detector
 from relaxc.comm.failure_detector import Answer, History, LastLongPause, Process, Tracker, ask, own_socket
-from relaxc.elastic import agreement
-from relaxc.elastic.agreement import Limits, Verdicts
+from relaxc.elastic import verdicts
 from relaxc.elastic.protocol import Member, Tally, View
+from relaxc.elastic.verdicts import Limits, Verdicts
 
 TIMEOUT = 300
 DAY = 86_400.0
@@ -56,7 +56,7 @@ def worker() -> Iterator[SimulatedWorker]:
     worker = SimulatedWorker()
     clock = SimpleNamespace(monotonic=lambda: worker.now)
     own_socket().start()
-    with patch.object(agreement, "time", clock), patch.object(failure_detector, "time", clock):
+    with patch.object(verdicts, "time", clock), patch.object(failure_detector, "time", clock):
         own_socket().last_pause = LastLongPause(min_seconds=TIMEOUT)
         yield worker
     own_socket().last_pause = LastLongPause()

@@ -20,7 +20,7 @@ from waiting import until
 
 import relaxc
 from relaxc.comm.failure_detector import LivenessSocket
-from relaxc.elastic.agreement import Timers
+from relaxc.elastic.verdicts import Timers
 from relaxc.errors import ExchangeError, WorkerLost
 
 CHANGES = 50
@@ -106,7 +106,7 @@ def train_with_a_failed_watcher(rank: int, _workers: int, port: int) -> None:
     membership, model = join(rank, port), loops.mlp()
     optimizer = loops.sgd(model)
     loops.plan(loops.EXACT).attach(model, optimizer, membership=membership)
-    with patch("relaxc.elastic.agreement.poll_interval", side_effect=RuntimeError("the watcher fails")):
+    with patch("relaxc.elastic.watcher.poll_interval", side_effect=RuntimeError("the watcher fails")):
         until(lambda: membership.watcher.poller.error)
     with pytest.raises(RuntimeError, match="the watcher fails"):
         loops.step(model, optimizer, rank, 0)
