@@ -1,8 +1,7 @@
-"""Inspects a model's parameters, storage and shards, rejects unsupported models, and records each model's plan."""
+"""Inspects a model's parameters, storage and shards, and rejects unsupported models."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
@@ -11,7 +10,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.weak import WeakIdKeyDictionary
 
 from relaxc.base.torch_compat.objects import WRAPPERS, all_parameters
 from relaxc.base.torch_compat.sharded_parameter import (
@@ -30,13 +28,9 @@ from relaxc.plan.manifest import Manifest, ModelTrace
 from relaxc.plan.parameters import Parameter, plain_name
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
-KEY = "_relaxc_keep_alive"
 
 Gradients = list[tuple[torch.Tensor, torch.Tensor]]
 """Parameters, each with the gradient of this process's part."""
-
-_attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
-"""A weak reference to the plan of each parameter. Parameters are compared by identity: `==` compares their elements."""
 
 
 def is_plain(tensor: torch.Tensor) -> bool:
@@ -313,49 +307,3 @@ def dense(tensor: torch.Tensor) -> bool:
             return False
         expected *= size
     return True
-
-
-class KeepAlive:
-    """Holds the plan in the modules of its model. Copies and pickles of a module carry an empty tuple instead."""
-
-    def __init__(self, plan: Any = None) -> None:
-        self.plan = plan
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, ()
-
-
-def is_attached(parameter: torch.Tensor) -> bool:
-    return parameter in _attached and _attached[parameter]() is not None
-
-
-def attached_workers() -> list[Any]:
-    """Return the `Worker` of each plan that is attached in this process."""
-    workers = (reference() for reference in _attached.values())  # type: ignore[no-untyped-call]
-    return [worker for worker in dict.fromkeys(workers) if worker is not None]
-
-
-def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
-    if any(map(is_attached, parameters)):
-        raise ModelError("RX0411", "a plan is attached to this model already", "call detach() on it first")
-
-
-def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) -> KeepAlive:
-    """Let each module that owns one of `parameters` hold `plan`, until `unregister` is called."""
-    keep_alive = KeepAlive(plan)
-    ids = {id(p) for p in parameters}
-    for module in model.modules():
-        if any(id(p) in ids for p in all_parameters(module, recurse=False)):
-            module.__dict__[KEY] = keep_alive  # not setattr, which wrappers such as torch.compile's redefine
-    _attached.update({p: weakref.ref(plan) for p in parameters})
-    return keep_alive
-
-
-def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
-    keep_alive.plan = None
-    for module in model.modules():
-        if module.__dict__.get(KEY) is keep_alive:
-            del module.__dict__[KEY]
-    for parameter in parameters:
-        if parameter in _attached:
-            del _attached[parameter]

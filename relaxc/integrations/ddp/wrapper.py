@@ -82,7 +82,7 @@ class DistributedDataParallel(TorchDDP):
         **kwargs: Any,
     ) -> None:
         from relaxc.integrations.ddp.models import wrap  # Only processes that train need the runtime.
-        from relaxc.model.parameters import KeepAlive
+        from relaxc.model.attached_plans import KeepAlive
 
         warn_if_torch_is_untested(torch.__version__)
         plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs

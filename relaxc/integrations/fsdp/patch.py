@@ -30,7 +30,7 @@ from relaxc.integrations.ddp.wrapper import plan_of
 from relaxc.integrations.find_optimizers import find_optimizers
 from relaxc.integrations.fsdp.passes import ShardedPasses
 from relaxc.integrations.hsdp import flat_mesh
-from relaxc.model.parameters import attached_workers, is_attached
+from relaxc.model.attached_plans import attached_workers, is_attached
 from relaxc.model.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:

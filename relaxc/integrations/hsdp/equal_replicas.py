@@ -21,7 +21,8 @@ from relaxc.comm.collectives import checksum, own_calls
 from relaxc.comm.replicas import Replicas
 from relaxc.errors import ModelError
 from relaxc.integrations.hsdp.meshes import OWN_MESH, HsdpMesh, is_on_hsdp_mesh
-from relaxc.model.parameters import attached_workers, is_attached, plain_parts
+from relaxc.model.attached_plans import attached_workers, is_attached
+from relaxc.model.parameters import plain_parts
 
 COMPARE_EVERY = 128
 """The number of steps between two comparisons. The steps 1, 2, 4, ..., 64 have a comparison too."""

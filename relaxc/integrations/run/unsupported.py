@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torch.optim.optimizer import Optimizer
 
-from relaxc.model.parameters import is_attached
+from relaxc.model.attached_plans import is_attached
 from relaxc.model.training_objects import parameters_of
 
 

@@ -23,7 +23,8 @@ from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.build import native
 from relaxc.comm.collectives import checksums, count_user_calls
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.model.parameters import is_attached, local_shard
+from relaxc.model.attached_plans import is_attached
+from relaxc.model.parameters import local_shard
 from relaxc.model.remedies import begin_again, name_the_scaler
 from relaxc.model.training_objects import TrainingObjects, parameters_of
 from relaxc.worker.connected_plan import Connection, ScheduledPlan

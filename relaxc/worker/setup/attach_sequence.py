@@ -36,7 +36,8 @@ from relaxc.comm.rendezvous import (
     withdrawing_after_error,
 )
 from relaxc.comm.transport import TransportChoice, nccl_channels
-from relaxc.model.parameters import ModelParameters, read_trained, refuse_attached, refuse_other_model
+from relaxc.model.attached_plans import refuse_attached
+from relaxc.model.parameters import ModelParameters, read_trained, refuse_other_model
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import Manifest

@@ -1,0 +1,66 @@
+"""Records which plan is attached to each parameter, and lets the model keep its plan alive."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.base.torch_compat.sharded_parameter import local_shard as local_shard  # noqa: PLC0414 - for the other folders
+from relaxc.errors import ModelError
+
+KEY = "_relaxc_keep_alive"
+
+_attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
+"""A weak reference to the plan of each parameter. Parameters are compared by identity: `==` compares their elements."""
+
+
+class KeepAlive:
+    """Holds the plan in the modules of its model. Copies and pickles of a module carry an empty tuple instead."""
+
+    def __init__(self, plan: Any = None) -> None:
+        self.plan = plan
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+def is_attached(parameter: torch.Tensor) -> bool:
+    return parameter in _attached and _attached[parameter]() is not None
+
+
+def attached_workers() -> list[Any]:
+    """Return the `Worker` of each plan that is attached in this process."""
+    workers = (reference() for reference in _attached.values())  # type: ignore[no-untyped-call]
+    return [worker for worker in dict.fromkeys(workers) if worker is not None]
+
+
+def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
+    if any(map(is_attached, parameters)):
+        raise ModelError("RX0411", "a plan is attached to this model already", "call detach() on it first")
+
+
+def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) -> KeepAlive:
+    """Let each module that owns one of `parameters` hold `plan`, until `unregister` is called."""
+    keep_alive = KeepAlive(plan)
+    ids = {id(p) for p in parameters}
+    for module in model.modules():
+        if any(id(p) in ids for p in all_parameters(module, recurse=False)):
+            module.__dict__[KEY] = keep_alive  # not setattr, which wrappers such as torch.compile's redefine
+    _attached.update({p: weakref.ref(plan) for p in parameters})
+    return keep_alive
+
+
+def unregister(keep_alive: KeepAlive, model: nn.Module, parameters: Sequence[nn.Parameter]) -> None:
+    keep_alive.plan = None
+    for module in model.modules():
+        if module.__dict__.get(KEY) is keep_alive:
+            del module.__dict__[KEY]
+    for parameter in parameters:
+        if parameter in _attached:
+            del _attached[parameter]
