@@ -3,22 +3,17 @@
 `attach` compares this count with the free memory, and `relaxc explain` and the table of the library print it. It is the
 peak over all iterations, and doesn't include the rounding of torch's allocator.
 
-The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
-
-A worker with offload copies operands between the device and the CPU. The functions from `kernel_operands` on list
-these operands for the runtime (worker/exchange/offload.py), the check of CPU memory and the predictions.
+The count includes the temporaries only while they are needed (liveness.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple, dataclass
-from typing import NamedTuple
 
-from relaxc.plan.enums import Extent, OperandKind, OperationKind, Shape, Stage
+from relaxc.plan.enums import Extent, OperandKind, OperationKind, Shape
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import (
-    GRAD,
     SCRATCH_LIMIT,
     FusedKernelPlan,
     Manifest,
@@ -26,17 +21,18 @@ from relaxc.plan.manifest import (
     OperationPlan,
     PathPlan,
     ProgramPlan,
-    SavedValuePlan,
     TransferPlan,
     predicates_of,
 )
 from relaxc.plan.message_layout import EXACT
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.buckets import Bucket, with_grown_buckets
-from relaxc.plan.schedule.control_flow import DelayedEntry, LockstepParameters, early_operations, parts_of
+from relaxc.plan.schedule.control_flow import parts_of
 from relaxc.plan.schedule.host_slices import host_slices_of, memory_of
 from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
-from relaxc.plan.schedule.plan_schedule import ScheduledBucket, govern, gradient_programs, plan_buckets
+from relaxc.plan.schedule.liveness import kernels_run_by, saved_tensors, temporaries_of
+from relaxc.plan.schedule.offloaded_operands import ON_DEVICE
+from relaxc.plan.schedule.plan_schedule import govern, gradient_programs, plan_buckets
 from relaxc.plan.schedule.routes import PeerSchedule, on_routes, residual_of
 from relaxc.plan.schedule.transfers import (
     Area,
@@ -48,74 +44,8 @@ from relaxc.plan.schedule.transfers import (
     zero_copy_pieces,
 )
 
-Version = tuple[Operand, int]
-"""A temporary, and one of its copies."""
-
-ON_DEVICE = (OperandKind.WEIGHT, OperandKind.GRAD, OperandKind.OPTIMIZER)
-"""The kinds of operands that belong to the user's model or optimizer."""
 MATRIX_COPIES = 3
 """The estimated number of temporary copies that a decomposition or a normalization makes of its argument."""
-
-
-def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
-    """Return the plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
-    saved = {Operand.saved(index): plan for index, plan in enumerate(program.saved_values)}
-    return {**saved, **{Operand.buffer(index): plan for index, plan in enumerate(program.transfers)}}
-
-
-def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
-    """Return whether a checkpoint must hold a temporary, because a later iteration reads it.
-
-    The temporaries of asynchronous exchanges don't count, since a checkpoint completes these exchanges first.
-    """
-    plan = temporaries_of(program)[operand]
-    return plan.after >= 0 and not any(c.block == plan.after and c.asynchronous for c in program.control)
-
-
-def versions_in_flight(
-    program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
-) -> set[Version]:
-    """Return the temporaries that `after` blocks have yet to read.
-
-    `queues` has the waiting rounds of each delayed block. `async_blocks` are the asynchronous blocks that are busy.
-    """
-    rounds = {block: [entry.rounds[block] for entry in queue] for block, queue in queues.items()}
-    rounds |= {block: [0] for block in async_blocks}
-    plans = temporaries_of(program).items()
-    return {(operand, round % plan.copies) for operand, plan in plans for round in rounds.get(plan.after, ())}
-
-
-class SavedTensors(NamedTuple):
-    """The tensors that a path saves for later kernels of the same iteration, at one of its operations."""
-
-    before: frozenset[Operand]
-    """The tensors whose values are needed when the operation begins."""
-    after: frozenset[Operand]
-    """The tensors whose values a later operation reads."""
-
-
-def saved_tensors(program: ProgramPlan, path: PathPlan, operations: Sequence[OperationPlan]) -> list[SavedTensors]:
-    """Return the saved tensors at each of `operations`, which follow one another in the path."""
-    in_path = [operation for stage in path.stages.values() for operation in stage]
-    at_operations: list[SavedTensors] = []
-    needed: frozenset[Operand] = frozenset()
-    for operation in reversed(in_path):
-        after = needed
-        for kernel in _kernels(program, [operation]):
-            needed = needed.union(_saved_operands(program, kernel)).difference(kernel.writes)
-        at_operations.insert(0, SavedTensors(needed, after))
-    count = len(operations)
-    first = next(n for n in range(len(in_path) + 1) if in_path[n : n + count] == list(operations))
-    return at_operations[first : first + count]
-
-
-def _kernels(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[FusedKernelPlan]:
-    return [program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE]
-
-
-def _saved_operands(program: ProgramPlan, kernel: FusedKernelPlan) -> list[Operand]:
-    plans = {o: program.saved_values[o.number] for o in kernel.kernels[0].operands if o.kind == OperandKind.SAVED}
-    return [operand for operand, plan in plans.items() if plan.after < 0 and plan.shape == Shape.TENSOR]
 
 
 @dataclass(frozen=True)
@@ -275,7 +205,7 @@ class _ProgramCounter:
         for operation, tensors in zip(part, at_operations, strict=True):
             own = tensors.before | tensors.after
             saved, local = self._saved(own & (first | last)), self._saved(own - first - last)
-            kernels = _kernels(self._program, [operation])
+            kernels = kernels_run_by(self._program, [operation])
             for n, members in enumerate(self.members):
                 workspace = local[n] + sum(_matrix_workspace(kernel, members) for kernel in kernels)
                 yield MemoryUse(saved=sum(done[:n]) + saved[n] + sum(waiting[n + 1 :]), workspace=workspace)
@@ -383,41 +313,3 @@ def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int
             blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
             most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
     return most
-
-
-def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[Operand]:
-    """Return the operands on the device that the fused kernels with these indices use."""
-    kernels = (program.fused_kernels[index].kernels[0] for index in fused_kernels)
-    return list(dict.fromkeys(o for kernel in kernels for o in kernel.operands if o.kind in ON_DEVICE))
-
-
-def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
-    """Return the operands of a bucket that need a copy in CPU memory."""
-    if bucket.holds_gradients:
-        return [GRAD]
-    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
-
-
-def early_operands(group: LockstepParameters) -> list[Operand]:
-    """Return the operands that are fetched during the backward pass, for the exchange that starts there."""
-    return _operands(group.program, early_operations(group))
-
-
-def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = False) -> list[Operand]:
-    """Return the operands that are fetched when a stage begins.
-
-    `has_started` says that the first part of the stage has run during the backward pass, and has fetched its operands.
-    """
-    fetched = early_operands(group) if has_started else []
-    return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
-
-
-def stored_operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> set[Operand]:
-    """Return the operands that are copied to the device after these operations of a bucket."""
-    return {
-        operand for kernel in _kernels(program, operations) for operand in kernel.writes if operand.kind in ON_DEVICE
-    }
-
-
-def _operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[Operand]:
-    return kernel_operands(program, (o.number for o in operations if o.kind == OperationKind.COMPUTE))

@@ -21,7 +21,7 @@ from relaxc.plan.schedule.control_flow import (
     set_finite,
     stage_parts,
 )
-from relaxc.plan.schedule.memory_use import early_operands, stage_operands, stored_operands
+from relaxc.plan.schedule.offloaded_operands import early_operands, stage_operands, stored_operands
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import Peers, PeerSchedule
 from relaxc.plan.schedule.transfers import MessageCall, TransferSchedule

@@ -23,7 +23,7 @@ from relaxc.plan.enums import WHOLE, Extent, OperandKind, Shape
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import Operand, SavedValuePlan, StatePlan, TransferPlan
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.memory_use import Version
+from relaxc.plan.schedule.liveness import Version
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import residual_of
 from relaxc.plan.schedule.transfers import stays_encoded

@@ -16,7 +16,7 @@ from relaxc.model.parameters import views_like
 from relaxc.model.training_objects import optimizer_state
 from relaxc.plan.enums import OperandKind
 from relaxc.plan.manifest import GRAD, WEIGHT, Operand
-from relaxc.plan.schedule.memory_use import bucket_operands
+from relaxc.plan.schedule.offloaded_operands import bucket_operands
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 
 

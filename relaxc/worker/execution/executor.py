@@ -22,15 +22,8 @@ from relaxc.build import native
 from relaxc.plan.enums import OperandKind, OperationKind, Shape, Stage
 from relaxc.plan.manifest import Operand, OperationPlan
 from relaxc.plan.schedule.control_flow import StagePart, by_exchange, early_parts, next_parts
-from relaxc.plan.schedule.memory_use import (
-    early_operands,
-    kernel_operands,
-    saved_tensors,
-    stage_operands,
-    stored_operands,
-    temporaries_of,
-    versions_in_flight,
-)
+from relaxc.plan.schedule.liveness import saved_tensors, temporaries_of, versions_in_flight
+from relaxc.plan.schedule.offloaded_operands import early_operands, kernel_operands, stage_operands, stored_operands
 from relaxc.plan.schedule.transfers import reads_by_chunk
 from relaxc.worker.exchange.buffers import release
 from relaxc.worker.exchange.kernel_calls import BoundBucket, BufferVersions, plain_calls

@@ -23,7 +23,7 @@ from relaxc.plan.schedule.control_flow import (
     LazyScalars,
     set_finite,
 )
-from relaxc.plan.schedule.memory_use import temporaries_of
+from relaxc.plan.schedule.liveness import temporaries_of
 from relaxc.plan.schedule.routes import PeerSchedule
 from relaxc.plan.topology.mixing import self_weight
 from relaxc.plan.topology.topology import from_plain

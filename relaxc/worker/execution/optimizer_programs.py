@@ -16,7 +16,7 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import GRAD, WEIGHT
-from relaxc.plan.schedule.memory_use import Version, versions_in_flight
+from relaxc.plan.schedule.liveness import Version, versions_in_flight
 from relaxc.worker.execution.executor import BackwardOverlap, Executor
 from relaxc.worker.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
 from relaxc.worker.execution.weight_versions import WeightVersions

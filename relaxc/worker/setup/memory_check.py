@@ -10,7 +10,8 @@ import torch
 
 from relaxc.base.units import format_bytes
 from relaxc.errors import ModelError
-from relaxc.plan.schedule.memory_use import bucket_operands, count_memory
+from relaxc.plan.schedule.memory_use import count_memory
+from relaxc.plan.schedule.offloaded_operands import bucket_operands
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket
 from relaxc.plan.schedule.transfers import has_messages_per_version
 from relaxc.worker.connected_plan import ScheduledPlan

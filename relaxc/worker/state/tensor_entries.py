@@ -24,7 +24,7 @@ import torch
 
 from relaxc.plan.enums import OperandKind
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.memory_use import Version, outlives_iteration
+from relaxc.plan.schedule.liveness import Version, outlives_iteration
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.connected_plan import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
