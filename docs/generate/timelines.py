@@ -28,7 +28,7 @@ MODEL = Profile(
 def predicted(spec: str, network: str, iterations: int, model: Profile = MODEL) -> tuple[list[Activity], list[float]]:
     """Return the activities and the start times of the iterations, for a plan with one bucket for each layer."""
     manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "figure", WORKERS)
-    manifest = replace(manifest, first_bucket_bytes=1, bucket_bytes=1, coded_bucket_bytes=1)
+    manifest = replace(manifest, first_bucket_bytes=1, bucket_bytes=1, compressed_bucket_bytes=1)
     return Forecast(manifest, model, WORKERS).simulate(parse_network(network), iterations)
 
 

@@ -508,7 +508,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     bodies: tuple[BodyPlan, ...]
     first_bucket_bytes: int
     bucket_bytes: int
-    coded_bucket_bytes: int
+    compressed_bucket_bytes: int
     piece_bytes: int
     connections: int = 1
     """TCP connections between two workers, over which messages are spread."""

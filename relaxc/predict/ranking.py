@@ -211,10 +211,10 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
 
 def _forecast(manifest: Manifest, target: Target) -> Forecast:
     """Return the forecast of a plan. A very large model gets larger buckets, since fewer are predicted faster."""
-    largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.coded_bucket_bytes
+    largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.compressed_bucket_bytes
     growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
-    bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
-    grown = msgspec.structs.replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
+    bucket, piece = int(growth * manifest.compressed_bucket_bytes), int(growth * manifest.piece_bytes)
+    grown = msgspec.structs.replace(manifest, compressed_bucket_bytes=bucket, piece_bytes=piece)
     return Forecast(grown, target.profile, target.workers, target.network.per_machine)
 
 

@@ -19,7 +19,7 @@ pytestmark = gpu.only_mock_gpu
 
 SCALE = 64
 MODEL = gpt2_parameters(width=96, tokens=50257 // 8, positions=128)
-SIZES = ("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes", "piece_bytes")
+SIZES = ("first_bucket_bytes", "bucket_bytes", "compressed_bucket_bytes", "piece_bytes")
 FIXED_LENGTH = """
 relax gradients for ndim < 2 { compress = 8bit, feedback = capped }
 relax gradients { compress = quadratic(3, block = 32), feedback = capped }

@@ -21,7 +21,7 @@ from relaxc.build import native
 from relaxc.comm import network_interface, process_groups
 
 SHAPES = {**dict.fromkeys("abcd", (140, 140)), "e": (50,), "f": (3,), "g": (700,)}
-SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "coded_bucket_bytes": 250, "bucket_bytes": 1}
+SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "compressed_bucket_bytes": 250, "bucket_bytes": 1}
 
 
 def attach(model: Any, spec: str, sizes: dict[str, int], latency: float, **options: Any) -> tuple[Any, Any]:

@@ -139,6 +139,6 @@ def body(
 
 def manifest(*bodies: BodyPlan, **given: Any) -> Manifest:
     sizes = {
-        "first_bucket_bytes": 1 << 20, "bucket_bytes": 25 << 20, "coded_bucket_bytes": 25 << 20, "piece_bytes": 1 << 18,
+        "first_bucket_bytes": 1 << 20, "bucket_bytes": 25 << 20, "compressed_bucket_bytes": 25 << 20, "piece_bytes": 1 << 18,
     }  # fmt: skip
     return Manifest(relaxc="", spec="spec", hash="", cpu="", seed=7, bodies=bodies, **(sizes | given))

@@ -47,7 +47,7 @@ def plan_of(spec: str) -> Any:
     import msgspec
 
     plan = loops.plan(spec)
-    sizes = {"first_bucket_bytes": 2000, "bucket_bytes": 8000, "coded_bucket_bytes": 8000}
+    sizes = {"first_bucket_bytes": 2000, "bucket_bytes": 8000, "compressed_bucket_bytes": 8000}
     return dataclasses.replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes))
 
 

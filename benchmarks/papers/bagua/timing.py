@@ -59,7 +59,7 @@ def plan_of(variant: Variant) -> relaxc.Plan:
     plan = compiled(f"relax gradients {{ compress = {variant.codec}, feedback = none, route = all }}")
     if variant.bucket_bytes is None:
         return plan
-    sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes"), variant.bucket_bytes)
+    sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "compressed_bucket_bytes"), variant.bucket_bytes)
     return replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes))
 
 

@@ -28,7 +28,7 @@ def smaller_buckets(module: nn.Module, plan: Plan | None, ddp_args: Mapping[str,
     if ddp_args.get("bucket_cap_mb") or ddp_args.get("bucket_cap_mb_list"):
         return None
     if plan is not None:
-        return plan.manifest.coded_bucket_bytes if plan.manifest.compresses else None
+        return plan.manifest.compressed_bucket_bytes if plan.manifest.compresses else None
     # A later switch to a plan can't change the size, so the size is chosen now. A run on one host keeps DDP's size to
     # match DDP bit for bit, since another size would change the order of torch's additions.
     if int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())) == dist.get_world_size():

@@ -83,14 +83,14 @@ def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], work
     owners = 1 if all(map(is_gathered, encoded)) else workers
     shards = round(full_bytes(parameters) / max(sum(p.bytes for p in parameters), 1))
     growth = max(
-        min(full_bytes(parameters) / (BUCKETS_IN_A_MODEL * manifest.coded_bucket_bytes), GROWTH_WITH_THE_MODEL),
+        min(full_bytes(parameters) / (BUCKETS_IN_A_MODEL * manifest.compressed_bucket_bytes), GROWTH_WITH_THE_MODEL),
         owners * shards / OWNERS_WITHOUT_GROWTH,
     )
     if growth <= 1 or not encoded:
         return manifest
-    bucket = int(growth * manifest.coded_bucket_bytes)
+    bucket = int(growth * manifest.compressed_bucket_bytes)
     piece = int(growth * manifest.piece_bytes)
-    return replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
+    return replace(manifest, compressed_bucket_bytes=bucket, piece_bytes=piece)
 
 
 def make_buckets(
@@ -104,7 +104,7 @@ def make_buckets(
 
     `bodies` and `groups` have an entry for each parameter of the model.
     """
-    limits = [manifest.coded_bucket_bytes if p and _has_codec(p) else manifest.bucket_bytes for p in programs]
+    limits = [manifest.compressed_bucket_bytes if p and _has_codec(p) else manifest.bucket_bytes for p in programs]
     first_bytes, trace = manifest.first_bucket_bytes, manifest.trace
 
     def divide(members: Sequence[Parameter]) -> tuple[Bucket, ...]:

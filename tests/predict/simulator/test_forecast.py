@@ -96,7 +96,7 @@ def test_a_step_waits_only_for_the_buckets_without_a_delay() -> None:
 
 
 def replace_buckets(manifest, size):
-    return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, coded_bucket_bytes=size)
+    return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, compressed_bucket_bytes=size)
 
 
 def test_parameters_without_a_gradient_are_sent_after_backward() -> None:

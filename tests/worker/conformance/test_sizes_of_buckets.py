@@ -31,7 +31,7 @@ def with_buckets(spec: str, size: int) -> Plan:
     """A plan whose buckets have `size` bytes and the order ORDER. With the size 0 it is the plain plan."""
     plan = relaxc.compile(spec)
     trace = ModelTrace({name: WeightUse(n / 4, n / 4) for n, name in enumerate(ORDER)})
-    sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes"), size)
+    sizes = dict.fromkeys(("first_bucket_bytes", "bucket_bytes", "compressed_bucket_bytes"), size)
     manifest = msgspec.structs.replace(plan.manifest, trace=trace, **sizes)
     return replace(plan, manifest=manifest) if size else plan
 
