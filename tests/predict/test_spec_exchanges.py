@@ -10,13 +10,8 @@ from relaxc.compiler.ir.program import Body
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.schedule.mean_bytes import MeanBytes, mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule
-from relaxc.predict.traffic import (
-    describe_exchange,
-    first_iteration,
-    roundings,
-    schedule_statement,
-    sent_in,
-)
+from relaxc.predict.descriptions import describe_exchange
+from relaxc.predict.traffic import first_iteration, roundings, schedule_statement, sent_in
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""

@@ -14,7 +14,8 @@ from relaxc.plan.schedule.host_slices import HostSlices
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.plan_schedule import schedule_plan
-from relaxc.predict.traffic import describe_memory, gpt2_parameters
+from relaxc.predict.descriptions import describe_memory
+from relaxc.predict.traffic import gpt2_parameters
 
 GPT2 = gpt2_parameters()
 SMALL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
