@@ -9,7 +9,7 @@ import torch
 
 from benchmarks.support.accelerator import Accelerated, Layers
 from relaxc.plan.manifest import FusedKernelPlan
-from relaxc.predict.simulator.matrices import GPU_MATRICES
+from relaxc.predict.simulator.matrix_costs import GPU_MATRICES
 from relaxc.predict.traffic import gpt2_parameters
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.execution import executor

@@ -16,7 +16,7 @@ from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds
 
 

@@ -193,7 +193,7 @@ class MatrixArgument(msgspec.Struct, frozen=True):
 
 
 class MatrixPlan(msgspec.Struct, frozen=True):
-    """A call of a function of plan/matrices.py. `random_id` separates the random numbers of two calls."""
+    """A call of a function of plan/matrix_functions.py. `random_id` separates the random numbers of two calls."""
 
     function: str
     arguments: tuple[MatrixArgument, ...]

@@ -1,6 +1,6 @@
 """The constants of the Newton-Schulz iteration, as in Muon (Jordan et al. 2024).
 
-They are not in matrices.py, which imports torch, since the prediction of step times needs them without torch.
+They are not in matrix_functions.py, which imports torch, since the prediction of step times runs without torch.
 """
 
 COEFFICIENTS = (3.4445, -4.775, 2.0315)

@@ -37,7 +37,7 @@ from relaxc.plan.enums import WHOLE, Extent, Shape
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.parameters import Parameter, assign
 from relaxc.plan.routes import NEIGHBOURLY, ROUTES, gathers, route_for
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.memory_use import MemoryUse, count_memory
 from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
 from relaxc.plan.topology.registry import unsupported_size

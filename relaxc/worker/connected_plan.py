@@ -21,7 +21,7 @@ from relaxc.model.parameters import ModelParameters
 from relaxc.model.training_objects import OptimizerGroup, TrainingObjects
 from relaxc.plan.manifest import BodyPlan, Manifest
 from relaxc.plan.schedule.host_slices import HostSlices, host_slices_of
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
 from relaxc.worker.exchange.gradients import GradientBuckets

@@ -37,7 +37,7 @@ struct Action {
 // The actions of a phase wait only for messages that other workers have sent in the previous phase.
 using Phase = std::vector<Action>;
 
-// The ranks of the processes, in a run where each host acts as one worker (relaxc/plan/schedule/hosts.py).
+// The ranks of the processes, in a run where each host acts as one worker (relaxc/plan/schedule/hosts_as_workers.py).
 struct Hosts {
   std::vector<int> leaders;  // the rank of each host's leader
   std::vector<int> local;    // the ranks on this host; the first one is its leader

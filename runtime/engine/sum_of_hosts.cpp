@@ -1,5 +1,5 @@
-// The all-reduce when each host acts as one worker (relaxc/plan/schedule/hosts.py). All processes of a host have the same
-// values, so only the leaders exchange them. Each leader sums one chunk of the values.
+// The all-reduce when each host acts as one worker (relaxc/plan/schedule/hosts_as_workers.py). All processes of a
+// host have the same values, so only the leaders exchange them. Each leader sums one chunk of the values.
 //
 // For example, leader 0 and its follower 1 have the values (1, 2). Leader 2 and its follower 3 have (10, 20).
 //   Phase 0: Rank 0 sends 2 to rank 2, and rank 2 sends 10 to rank 0.

@@ -19,7 +19,7 @@ from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Matrix, Program, flattened, subexpressions
 from relaxc.compiler.numerics.codecs import chosen
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.plan.matrices import compute
+from relaxc.plan.matrix_functions import compute
 from relaxc.plan.message_layout import Layout, chunk_ranges
 from relaxc.plan.random_numbers import (
     ALL_RANKS,

@@ -34,7 +34,7 @@ which selects the neighbours of a topology that changes. A plain mean adds in ra
 from it in the last bits.
 
 **Matrices.** A tensor is always stored flat, even if its extent differs from the parameter's (plan/extents.py).
-torch computes `@` and the other functions of matrices on each worker (plan/matrices.py).
+torch computes `@` and the other functions of matrices on each worker (plan/matrix_functions.py).
 
 **Gradients that are missing.** A parameter may have no gradient on some workers. Expressions read zeros for it, and
 an assignment to `grad` gives the worker a gradient.

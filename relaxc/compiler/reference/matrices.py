@@ -1,4 +1,4 @@
-"""Computes a function of matrices for all workers of the interpreter. plan/matrices.py has the functions."""
+"""Computes a function of matrices for all workers of the interpreter. plan/matrix_functions.py has the functions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from relaxc.compiler.reference.environment import Values
 from relaxc.compiler.reference.exchange import real_type
 from relaxc.plan.enums import Extent
 from relaxc.plan.extents import resized
-from relaxc.plan.matrices import as_matrix, compute, full_precision
+from relaxc.plan.matrix_functions import as_matrix, compute, full_precision
 from relaxc.plan.parameters import Parameter
 
 CPU = torch.device("cpu")

@@ -23,7 +23,7 @@ from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import BodyPlan, Manifest
 from relaxc.plan.message_layout import EXACT, Layout, chunk_ranges
 from relaxc.plan.parameters import ITEM_BYTES, Parameter
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.plan_schedule import govern
 from relaxc.plan.schedule.routes import Chunk, Range, cut_ranges
 from relaxc.plan.schedule.transfers import Action, Area, Piece

@@ -29,7 +29,7 @@ from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.buckets import Bucket, with_grown_buckets
 from relaxc.plan.schedule.control_flow import parts_of
 from relaxc.plan.schedule.host_slices import host_slices_of, memory_of
-from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
+from relaxc.plan.schedule.hosts_as_workers import Placement, planned_workers, schedule_of_process
 from relaxc.plan.schedule.liveness import kernels_run_by, saved_tensors, temporaries_of
 from relaxc.plan.schedule.offloaded_operands import ON_DEVICE
 from relaxc.plan.schedule.plan_schedule import govern, gradient_programs, plan_buckets

@@ -195,7 +195,7 @@ def _sum_of_two(size: int, rank: int, tag: int, bucket: int) -> Piece:
     """Return a direct sum on the route `gather`, which waits for the latency once. Buffer w has the values of rank w.
 
     The sum replaces the peer's values, since the own values may still be in flight. It is written in a phase of its
-    own, so that the leader of a host can forward it first (hosts.py).
+    own, so that the leader of a host can forward it first (hosts_as_workers.py).
     """
     peer = 1 - rank
     send = Action(ActionKind.READ_SUM, buffer=rank), Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag)

@@ -18,7 +18,7 @@ from relaxc.model.profile import Profile, parameters_of, trace_of
 from relaxc.plan.enums import Stage
 from relaxc.plan.manifest import Manifest, decode, encode
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.hosts import planned_workers
+from relaxc.plan.schedule.hosts_as_workers import planned_workers
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.predict.network import LinearCost, Network

@@ -24,7 +24,7 @@ from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, pipeline_depth, window_bytes
 from relaxc.plan.schedule.transfers import Action, Piece, TransferSchedule
 from relaxc.predict.network import LinearCost, Network, SharedLinks, all_reduce_cost, ring_utilization, shared_links
-from relaxc.predict.simulator.matrices import CPU_MATRICES, GPU_MATRICES, MatrixCosts
+from relaxc.predict.simulator.matrix_costs import CPU_MATRICES, GPU_MATRICES, MatrixCosts
 from relaxc.predict.simulator.timeline import Activity
 
 SAME_TIME = 1e-12

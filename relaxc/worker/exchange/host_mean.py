@@ -1,4 +1,6 @@
-"""The intra-host all-reduce, which averages a host's gradients before the plan sees them (plan/schedule/hosts.py).
+"""The intra-host all-reduce, which averages a host's gradients before the plan sees them.
+
+plan/schedule/hosts_as_workers.py describes how the processes of a host act as one worker.
 
 A process starts the all-reduce of a bucket, then waits for the bucket before it, and writes the means of that bucket:
 

@@ -9,7 +9,7 @@ import torch
 from relaxc.plan.enums import WHOLE, Extent, OperandKind
 from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import GRAD, WEIGHT, FusedKernelPlan, Operand
-from relaxc.plan.matrices import as_matrix, compute, full_precision
+from relaxc.plan.matrix_functions import as_matrix, compute, full_precision
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.random_numbers import matrix_key
 from relaxc.worker.exchange.buffers import F8, F8_SCALE, real_type

@@ -11,7 +11,7 @@ import torch
 
 from relaxc.build import native
 from relaxc.plan.manifest import Operand
-from relaxc.plan.schedule.hosts import Placement, schedule_of_process
+from relaxc.plan.schedule.hosts_as_workers import Placement, schedule_of_process
 from relaxc.plan.schedule.routes import Peers
 from relaxc.plan.schedule.transfers import (
     Area,

@@ -41,7 +41,7 @@ from relaxc.model.parameters import ModelParameters, read_trained, refuse_other_
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import Manifest
-from relaxc.plan.schedule.hosts import Placement, Unsupported
+from relaxc.plan.schedule.hosts_as_workers import Placement, Unsupported
 from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.worker.connected_plan import CheckedModel, Connection, ScheduledPlan

@@ -1,4 +1,4 @@
-"""Sets up hierarchical communication, if the processes of each host act as one worker (plan/schedule/hosts.py)."""
+"""Connects the processes of each host, if they act as one worker (plan/schedule/hosts_as_workers.py)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from relaxc.comm.transport import nccl_channels
 from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
-from relaxc.plan.schedule.hosts import Placement, Unsupported, unsupported_by_plan
+from relaxc.plan.schedule.hosts_as_workers import Placement, Unsupported, unsupported_by_plan
 from relaxc.worker.connected_plan import CheckedModel, HostConnection, ScheduledPlan
 from relaxc.worker.exchange.host_mean import HostMean
 from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean

@@ -14,7 +14,7 @@ from relaxc.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, jo
 from relaxc.model.training_objects import OptimizerGroup
 from relaxc.plan.enums import Stage
 from relaxc.plan.manifest import Manifest
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.asynchronous.async_exchange import AsyncExchange
 from relaxc.worker.asynchronous.exchange_manager import AsyncExchanges

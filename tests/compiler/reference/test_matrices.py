@@ -11,7 +11,7 @@ from reference_runs import program_of
 
 from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
-from relaxc.plan.matrices import OF_ONE_MATRIX, compute
+from relaxc.plan.matrix_functions import OF_ONE_MATRIX, compute
 from relaxc.plan.parameters import Parameter
 
 SHAPES = ((7, 5), (3, 4, 2), (6,), (), (0, 3), (1, 9), (64, 3))

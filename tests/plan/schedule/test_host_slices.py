@@ -11,7 +11,7 @@ from relaxc.compiler import pipeline
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.host_slices import HostSlices
-from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.predict.descriptions import describe_memory

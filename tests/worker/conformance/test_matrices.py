@@ -17,7 +17,7 @@ from torch import nn
 import relaxc
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.reference.interpreter import Interpreter
-from relaxc.plan.matrices import full_precision
+from relaxc.plan.matrix_functions import full_precision
 from relaxc.plan.parameters import Parameter
 
 SHAPES = {

@@ -9,7 +9,7 @@ from cases import one_in
 
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
+from relaxc.plan.schedule.hosts_as_workers import Placement, planned_workers, schedule_of_process
 from relaxc.plan.schedule.memory_use import count_memory
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.predict.ranking import manifest_of

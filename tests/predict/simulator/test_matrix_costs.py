@@ -7,11 +7,11 @@ import torch
 from sample_plans import NO_TIME
 from torch.utils.flop_counter import FlopCounterMode
 
-from relaxc.plan import matrices, newton_schulz
+from relaxc.plan import matrix_functions, newton_schulz
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.network import LinearCost
 from relaxc.predict.ranking import manifest_of
-from relaxc.predict.simulator.matrices import MatrixCosts
+from relaxc.predict.simulator.matrix_costs import MatrixCosts
 
 COUNTS_OPERATIONS = MatrixCosts(call=NO_TIME, product=LinearCost(0.0, 1.0), qr=NO_TIME, svd=NO_TIME)
 SPEC = "algorithm a { grad = mean(newton_schulz(grad))  step }\nrelax with a"
@@ -21,7 +21,7 @@ SPEC = "algorithm a { grad = mean(newton_schulz(grad))  step }\nrelax with a"
 def test_newton_schulz_costs_the_products_of_its_steps(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(newton_schulz, "STEPS", steps)
     with FlopCounterMode(display=False) as counter:
-        matrices._newton_schulz(torch.ones(8, 32))
+        matrix_functions._newton_schulz(torch.ones(8, 32))
     (program,) = manifest_of(SPEC).programs
     (kernel,) = [kernel for kernel in program.fused_kernels if kernel.matrix is not None]
     assert COUNTS_OPERATIONS.seconds(kernel, [Parameter(0, "weight", (8, 32), "f32")]) == counter.get_total_flops()
