@@ -88,8 +88,8 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     from relaxc.predict.traffic import gpt2_parameters
 
     paths = pipeline.to_paths(program.program)
-    manifest = emit(program.program, paths, program.facts, "", parameters=()).manifest
-    print(explain(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
+    manifest = emit(program.program, paths, program.summaries, "", parameters=()).manifest
+    print(explain(program.program, paths, program.summaries, counts or [2, 4, 8], counts), end="")
     if model is not None:
         source = f"the classes of the modules, since {model.trace_failure}" if model.trace_failure else "the FX graph"
         print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
@@ -100,4 +100,4 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     print(explain_transport(manifest), end="")
     print(explain_efficiency(program.spec), end="")
     parameters = None if model is None else model.parameters
-    print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")
+    print(explain_memory(program.program, paths, program.summaries, counts or [2, 4, 8], parameters), end="")

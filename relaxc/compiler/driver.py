@@ -155,7 +155,7 @@ def _write_plan(
     from relaxc.plan.schedule.plan_schedule import govern
 
     program = verify(checked.program)
-    sources = emit(program, pipeline.to_paths(program), checked.facts, name, parameters, checked.spec.connections)
+    sources = emit(program, pipeline.to_paths(program), checked.summaries, name, parameters, checked.spec.connections)
     if parameters is not None:
         govern(sources.manifest, parameters)  # raises RX0401 now, instead of at attach
     manifest = _compile(sources, targets, folder) if sources.kernels else sources.manifest

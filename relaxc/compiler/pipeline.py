@@ -137,7 +137,7 @@ def to_manifest(checked: CheckedProgram, name: str) -> Manifest:
     from relaxc.compiler.codegen.plan import emit
 
     paths = to_paths(checked.program)
-    return emit(checked.program, paths, checked.facts, name, None, checked.spec.connections).manifest
+    return emit(checked.program, paths, checked.summaries, name, None, checked.spec.connections).manifest
 
 
 def manifest_of(source: Source, settings: Mapping[str, str], name: str, workers: int | None = None) -> Manifest:

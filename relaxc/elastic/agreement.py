@@ -33,7 +33,7 @@ from relaxc.elastic.protocol import (
 from relaxc.elastic.store import RunStore
 from relaxc.elastic.verdicts import MAX_ANSWER_AGE, Limits, Timers, Verdicts
 from relaxc.errors import ExchangeError
-from relaxc.worker.setup.facts import Facts
+from relaxc.worker.setup.signature import Signature
 
 RETURN_TIME = 2.0
 """Seconds that the members of a run need to find a restarted store. No new run begins in a store during this time."""
@@ -55,10 +55,10 @@ class Agreement:
     is written again.
     """
 
-    def __init__(self, store: RunStore, member: Member, facts: Facts, limits: Limits, tracker: Tracker) -> None:
+    def __init__(self, store: RunStore, member: Member, signature: Signature, limits: Limits, tracker: Tracker) -> None:
         self._store = store
         self._member = member
-        self._facts = facts
+        self._signature = signature
         self._limits = limits
         self._tracker = tracker
         # Other threads set the next five attributes.
@@ -92,7 +92,7 @@ class Agreement:
 
         This worker has finished `iteration` iterations.
         """
-        self._store.set(f"facts/{self._member.facts}", msgspec.json.encode(self._facts))
+        self._store.set(f"signature/{self._member.signature_hash}", msgspec.json.encode(self._signature))
         known = max(self._run_iteration, self.view.lost_iterations, self._iterations_of(self.view, iteration))
         self._store.read_view()
         if known and self._store.published == View(0):
@@ -266,7 +266,7 @@ class Agreement:
             )
 
     def _refusal(self, other: Member) -> ExchangeError:
-        return refusal(self._member, self._facts, other, self._store.get(f"facts/{other.facts}"))
+        return refusal(self._member, self._signature, other, self._store.get(f"signature/{other.signature_hash}"))
 
     def _too_few(self, tally: Tally) -> ExchangeError:
         if different := [member for member in tally.present.values() if member.signature != self._member.signature]:

@@ -44,7 +44,7 @@ from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStor
 from relaxc.elastic.verdicts import Limits, Timers
 from relaxc.elastic.watcher import EXIT_TIMEOUT, Watcher, poll_interval
 from relaxc.errors import ExchangeError
-from relaxc.worker.setup.facts import Facts, hash_of
+from relaxc.worker.setup.signature import Signature, hash_of
 
 INTERVAL = 0.1
 """Seconds between two checks whether the process has to end."""
@@ -169,8 +169,8 @@ class Membership:
         self.backend = backend
         self.limits = Limits(silent, self.timeout.total_seconds())
         self.replica = replica or Replica()
-        self.facts: Facts = {}
-        """The facts that must be equal on all members. They are compared when this process first joins."""
+        self.signature: Signature = {}
+        """The values that must be equal on all members. They are compared when this process first joins."""
         self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
         self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
         own_socket().last_pause = LastLongPause(min_seconds=self.limits.timeout)
@@ -359,8 +359,10 @@ class Membership:
         if (agreement := self.watcher.agreement) is None:
             previous = self._try_store(lambda store: read(store, key))
             start = wait_before_joining(previous or b"", self._member.name, self._member.process)
-            member = msgspec.structs.replace(self._member, min_workers=self.min_workers, facts=hash_of(self.facts))
-            agreement = Agreement(self.watcher.store, member, self.facts, self.limits, self.tracker)
+            member = msgspec.structs.replace(
+                self._member, min_workers=self.min_workers, signature_hash=hash_of(self.signature)
+            )
+            agreement = Agreement(self.watcher.store, member, self.signature, self.limits, self.tracker)
         agreement.request = request = Request(iteration)
         self.watcher.agreement = agreement
         self.watcher.poller.wake()

@@ -21,7 +21,7 @@ import msgspec
 
 from relaxc.comm.failure_detector import Lost, Process
 from relaxc.errors import ExchangeError
-from relaxc.worker.setup.facts import Facts, difference
+from relaxc.worker.setup.signature import Signature, difference
 from relaxc.worker.state.state import Progress
 
 LEFT = "it has left the run"
@@ -37,13 +37,13 @@ class Member(msgspec.Struct, frozen=True):
     shards: tuple[Process, ...] = ()
     """If the member is a sharded replica, the liveness sockets of all its ranks. `process` is the first one."""
     min_workers: int = 1
-    facts: str = ""
+    signature_hash: str = ""
     """A hash of its plan, model and optimizers."""
 
     @property
     def signature(self) -> tuple[int, int, str]:
         """The values that must be equal for all members of a run."""
-        return len(self.shards), self.min_workers, self.facts
+        return len(self.shards), self.min_workers, self.signature_hash
 
     @property
     def id(self) -> str:
@@ -85,8 +85,8 @@ class View(msgspec.Struct, frozen=True):
         return member.name if rank is None else f"rank {rank} on {member.name}"
 
 
-def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> ExchangeError:
-    """Return the error for a process that differs from `other`, a member of the run. `other_facts` is JSON."""
+def refusal(own: Member, signature: Signature, other: Member, other_signature: bytes) -> ExchangeError:
+    """Return the error for a process that differs from `other`, a member of the run. `other_signature` is JSON."""
     if len(own.shards) != len(other.shards):
         kinds = [f"a replica of {len(m.shards)} shards" if m.shards else "one process" for m in (own, other)]
         return ExchangeError(
@@ -98,13 +98,13 @@ def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> Exc
         message = f"min_workers is {own.min_workers} here and {other.min_workers} in the run"
         return ExchangeError("RX0653", message, "give all workers the same number")
     try:
-        of_run = msgspec.json.decode(other_facts, type=dict[str, str | list[str]])
+        of_run = msgspec.json.decode(other_signature, type=dict[str, str | list[str]])
     except (msgspec.DecodeError, ValueError):  # the store has lost them
-        of_run = dict(facts)
+        of_run = dict(signature)
     details = (
         f"{what}: the run has {items[0]}, the worker {items[1]}"
-        for what in {**facts, **of_run}
-        if (items := difference(of_run.get(what, []), facts.get(what, [])))
+        for what in {**signature, **of_run}
+        if (items := difference(of_run.get(what, []), signature.get(what, [])))
     )
     return ExchangeError(
         "RX0601",

@@ -20,7 +20,7 @@ from relaxc.predict import efficiency
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", text), {}))
-    return explain(typed.program, pipeline.to_paths(typed.program), typed.facts, workers, analyzed)
+    return explain(typed.program, pipeline.to_paths(typed.program), typed.summaries, workers, analyzed)
 
 
 @pytest.mark.parametrize("name", one_in(5, library.specs()))
@@ -188,7 +188,7 @@ def test_explain_imports_no_torch() -> None:
         "import sys\nfrom relaxc.compiler import pipeline\nfrom relaxc.cli.explain import explain\n"
         "from relaxc.compiler.syntax.diagnostics import Source\n"
         "t = pipeline.to_checked(pipeline.to_spec(Source('s', 'relax weights'), {}))\n"
-        "explain(t.program, pipeline.to_paths(t.program), t.facts, [4])\n"
+        "explain(t.program, pipeline.to_paths(t.program), t.summaries, [4])\n"
         "print({'torch'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, text=True)

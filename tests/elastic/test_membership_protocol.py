@@ -31,8 +31,8 @@ from relaxc.elastic.protocol import (
 from relaxc.elastic.store import parse_log
 
 
-def member(id: str, host: str = "h", min_workers: int = 1, facts: str = "") -> Member:
-    return Member(id, Process(id, host, 1), min_workers=min_workers, facts=facts)
+def member(id: str, host: str = "h", min_workers: int = 1, signature_hash: str = "") -> Member:
+    return Member(id, Process(id, host, 1), min_workers=min_workers, signature_hash=signature_hash)
 
 
 def next_members(members: Iterable[Member], records: list[Record]) -> str | None:
@@ -192,7 +192,11 @@ def test_an_application_and_its_refusal_do_not_end_a_view() -> None:
 
 
 def test_a_process_that_differs_never_becomes_a_member() -> None:
-    odd, a, b = member("odd", min_workers=2, facts="other"), member("a", min_workers=2), member("b", min_workers=2)
+    odd, a, b = (
+        member("odd", min_workers=2, signature_hash="other"),
+        member("a", min_workers=2),
+        member("b", min_workers=2),
+    )
     assert Tally(View(0), [Join(odd), Join(a), Join(b)]).next_view == View(1, (a, b), 0, "a")
     assert not Tally(View(1, (a, b)), [Join(odd)]).has_ended
 

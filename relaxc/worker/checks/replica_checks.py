@@ -48,7 +48,7 @@ class PendingComparison:
 
     moment: str
     """When the checksums were computed, as words for errors and log lines."""
-    facts: dict[str, list[str]]
+    inputs: dict[str, list[str]]
     """The values from which this worker's checksum was computed, by their kind."""
     rows: torch.Tensor
     """i64[workers, n]: the checksum of each worker, followed by the bytes of its sketch if the drift is measured."""
@@ -148,16 +148,16 @@ class EqualReplicas:
         if failures.is_step_aborted:
             return
         values = replicated_values(self._scheduled, self._connection)
-        facts = {
+        inputs = {
             "iteration": [f"iteration {iteration}"],
             "settings": optimizer_settings(self._optimizers),
             "values": list(map(str, checksums([tensor for _, tensor in values]).tolist())),
         }
-        own = torch.tensor([crc32(repr(facts).encode())], dtype=torch.int64, device="cpu")
+        own = torch.tensor([crc32(repr(inputs).encode())], dtype=torch.int64, device="cpu")
         rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
         with failures.collective(iteration=lambda: iteration - 1, reraise=True):
             messages = groups.start_gather(rows, CHECKSUM_TAG)
-        self._pending = PendingComparison(moment, facts, rows, messages, delay)
+        self._pending = PendingComparison(moment, inputs, rows, messages, delay)
 
     def finish(self) -> None:
         """Wait for the checksums in flight, and compare them."""
@@ -197,10 +197,10 @@ class EqualReplicas:
 
     def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
         """Raises RX0605 with the first difference between the majority and another worker. Collective."""
-        all_facts, common = self._connection.groups.gather(pending.facts), majority(totals)
+        all_inputs, common = self._connection.groups.gather(pending.inputs), majority(totals)
         good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
-        kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
-        pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
+        kind = next(kind for kind in pending.inputs if all_inputs[good][kind] != all_inputs[bad][kind])
+        pairs = enumerate(zip(all_inputs[good][kind], all_inputs[bad][kind], strict=False))
         index, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
         both = f"{pending.moment}: rank {good} has {usual}, rank {bad} has {other}"
         if kind == "iteration":

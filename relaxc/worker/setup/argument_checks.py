@@ -197,7 +197,7 @@ def _check_ranks(name: str, tensor: Any, other_workers: frozenset[int]) -> None:
     )
 
 
-def part_facts(parameters: ModelParameters) -> list[str]:
+def part_signature(parameters: ModelParameters) -> list[str]:
     """Describe this worker's part of each sharded parameter. All workers of a group must have the same parts."""
     named = zip(parameters.parameters, parameters.tensors, strict=True)
     parts = [(f"{p.name} {list(t.shape)}", *shard_position(t)) for p, t in named if is_sharded(t)]
@@ -261,7 +261,7 @@ def _communicates(optimizer: torch.optim.Optimizer) -> bool:
     return any(c.__module__.startswith("torch.distributed.optim") for c in type(optimizer).__mro__)
 
 
-def optimizer_facts(
+def optimizer_signature(
     manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
 ) -> dict[str, list[str]]:
     """Return the settings and states of the optimizers, if the plan needs them to be equal on all workers."""

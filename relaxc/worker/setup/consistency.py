@@ -31,9 +31,9 @@ from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.plan.schedule.transfers import Piece
 from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_unsupported_reason
 from relaxc.worker.connected_plan import CheckedModel, ScheduledPlan
-from relaxc.worker.setup.argument_checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
-from relaxc.worker.setup.facts import Facts, difference, hash_of
-from relaxc.worker.setup.scheduling import compare_traces, trace_facts
+from relaxc.worker.setup.argument_checks import PASS_REPLICAS, AttachOptions, optimizer_signature, part_signature
+from relaxc.worker.setup.scheduling import compare_traces, trace_signature
+from relaxc.worker.setup.signature import Signature, difference, hash_of
 from relaxc.worker.state.in_optimizer import forget_loads, loaded_entry
 
 PART = "their part of a parameter"
@@ -61,16 +61,16 @@ def compare_workers(
     """
     vote = transport_vote(checked, scheduled, options, groups)
     is_handed_over = options.is_fault_tolerant  # the workers then take over the donor's state
-    facts = model_facts(checked, options.check_every) | schedule_facts(scheduled)
+    signature = model_signature(checked, options.check_every) | schedule_signature(scheduled)
     if is_handed_over:  # they were compared in detail before the workers joined
-        facts = {"facts": hash_of(facts)}
+        signature = {"signature": hash_of(signature)}
     else:
-        facts |= optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
+        signature |= optimizer_signature(scheduled.manifest, checked.parameters, checked.training.optimizers)
     messages = _message_sizes(scheduled.schedule.pieces)
     values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
-    answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
+    answer = {"signature": signature, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
-    answer["trace"] = trace_facts(scheduled.manifest)
+    answer["trace"] = trace_signature(scheduled.manifest)
     answer["resumes"] = bool(loaded_entry(checked.training.model, checked.training.optimizers))
     answers = _gather(groups, answer | messages | {"vote": vote})
     if failure := _first_failure(answers):
@@ -78,7 +78,7 @@ def compare_workers(
     compare_traces([answer["trace"] for answer in answers])
     if is_handed_over:
         _exclude_minority(answers, groups.rank)
-    _compare_facts([answer["facts"] for answer in answers], [answer["spec"] for answer in answers])
+    _compare_signatures([answer["signature"] for answer in answers], [answer["spec"] for answer in answers])
     ranks = range(groups.workers) if scheduled.worker_hosts is None else scheduled.worker_hosts.leaders
     if unequal := next(_unequal_messages([answers[rank] for rank in ranks]), None):
         sender, receiver = (ranks[worker] for worker in unequal)
@@ -131,8 +131,8 @@ def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
         return groups.gather(answer)
 
 
-def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
-    """Return the facts that a worker knows before it communicates with the others."""
+def model_signature(checked: CheckedModel, check_every: int) -> dict[str, Any]:
+    """Return the part of the signature that a worker knows before it communicates with the others."""
     parameters, training = checked.parameters, checked.training
     matrix_device = checked.device.type if checked.compiled.has_matrices else ""
     return {
@@ -140,7 +140,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
         "plan": checked.compiled.hash[:12],
         "argument of attach": [f"check_every = {check_every}", f"scaler = {training.scaler is not None}"],
         f"{MATRIX_DEVICE} (pass offload=True on all workers or on none)": matrix_device,
-        PART: part_facts(parameters),
+        PART: part_signature(parameters),
         "parameter": [
             f"{p.name} {p.dtype}{list(p.shape)} stride {list(t.stride())}"
             for p, t in zip(parameters.parameters, parameters.local, strict=True)
@@ -150,7 +150,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
     }
 
 
-def schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
+def schedule_signature(scheduled: ScheduledPlan) -> dict[str, Any]:
     parameters, schedule = scheduled.parameters, scheduled.schedule
     settings = [f"{schedule.workers} hosts as workers (worker_per)"] if scheduled.worker_hosts else []
     return {
@@ -185,9 +185,10 @@ def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
     The members in the minority get RX0601 and end. The others get RX0602, and go on in the next view. If only the
     sizes of the messages between two members differ, the member with the higher rank ends.
     """
-    facts = [answer["facts"] for answer in answers]
-    common = max(facts, key=facts.count)
-    different = [r for r, each in enumerate(facts) if each != common] or [max(p) for p in _unequal_messages(answers)]
+    signatures = [answer["signature"] for answer in answers]
+    common = max(signatures, key=signatures.count)
+    minority = [r for r, each in enumerate(signatures) if each != common]
+    different = minority or [max(pair) for pair in _unequal_messages(answers)]
     if rank in different:
         raise ExchangeError(
             "RX0601",
@@ -198,15 +199,15 @@ def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
         raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
 
 
-def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
-    """Raises ExchangeError (RX0601) for the first fact in which a worker differs from rank 0.
+def _compare_signatures(signatures: Sequence[Signature], specs: Sequence[str]) -> None:
+    """Raises ExchangeError (RX0601) for the first value in which a worker differs from rank 0.
 
     `specs` is used only in the error message, because equal plans may come from files with different names.
     """
-    first = all_facts[0]
+    first = signatures[0]
     for what in first:
-        for rank, facts in enumerate(all_facts):
-            if items := difference(first[what], facts.get(what, [])):
+        for rank, signature in enumerate(signatures):
+            if items := difference(first[what], signature.get(what, [])):
                 if what == "plan":
                     items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
                 kind = MatrixDeviceError if what.startswith(MATRIX_DEVICE) else ExchangeError

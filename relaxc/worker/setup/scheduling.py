@@ -24,7 +24,7 @@ from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, 
 from relaxc.plan.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
 from relaxc.plan.topology.registry import changes, directed, unsupported_size
 from relaxc.plan.topology.topology import from_plain
-from relaxc.worker.setup.facts import hash_of
+from relaxc.worker.setup.signature import hash_of
 
 WORKER_COUNTS = 16
 """How many numbers of workers are tried for a run whose workers come and go."""
@@ -159,7 +159,7 @@ def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
     return sample if isinstance(sample, ModelTrace) else trace_model(model, lambda: as_sample(sample))
 
 
-def trace_facts(manifest: Manifest) -> tuple[str, str]:
+def trace_signature(manifest: Manifest) -> tuple[str, str]:
     """Return a hash of the orders and the roles in the trace, or else the reason why there is no trace.
 
     The times in the trace are left out, since they depend on the size of the batch.
@@ -173,8 +173,9 @@ def trace_facts(manifest: Manifest) -> tuple[str, str]:
     return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), ""
 
 
-def compare_traces(facts: Sequence[Sequence[str]]) -> None:
-    """Raises TracesDifferError unless all workers have the same order. `facts` has `trace_facts` of each rank."""
-    if (other := next((rank for rank, (order, _) in enumerate(facts) if order != facts[0][0]), None)) is not None:
-        failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(facts) if failure)
+def compare_traces(signatures: Sequence[Sequence[str]]) -> None:
+    """Raises TracesDifferError unless all workers have the same order. Each rank has given its `trace_signature`."""
+    other = next((rank for rank, (order, _) in enumerate(signatures) if order != signatures[0][0]), None)
+    if other is not None:
+        failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(signatures) if failure)
         raise TracesDifferError(next(failures, f"ranks 0 and {other} use the weights in different orders"))

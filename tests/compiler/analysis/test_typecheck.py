@@ -162,8 +162,8 @@ def test_a_state_that_depends_on_lr_is_known_at_the_step_only() -> None:
     ],
 )
 def test_replication_of_weights_at_the_end_of_an_iteration(statements: str, word: str) -> None:
-    facts = summarize(body_of(statements))
-    assert facts.replication == word
+    summary = summarize(body_of(statements))
+    assert summary.replication == word
 
 
 def test_a_phase_begins_with_the_replication_that_the_previous_one_left() -> None:

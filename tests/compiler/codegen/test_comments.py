@@ -31,7 +31,7 @@ MEAN = "let average = mean(seen, compress = bf16, feedback = none, route = auto)
 def sources_of(spec: str) -> PlanSources:
     checked = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {}))
     paths = pipeline.to_paths(checked.program)
-    return emit(checked.program, paths, checked.facts, "spec", [Parameter(0, "a", (3, 4), "f32")])
+    return emit(checked.program, paths, checked.summaries, "spec", [Parameter(0, "a", (3, 4), "f32")])
 
 
 def statements_by_kernel(source: str) -> dict[str, list[str]]:
@@ -74,7 +74,7 @@ def test_no_text_leaves_its_comment(text: str) -> None:
     [body] = pipeline.to_paths(checked.program).bodies
     body = replace(body, fused_kernels=tuple(replace(k, statements=(text,)) for k in body.fused_kernels))
     sources = emit(
-        checked.program, replace(pipeline.to_paths(checked.program), bodies=(body,)), checked.facts, "", None
+        checked.program, replace(pipeline.to_paths(checked.program), bodies=(body,)), checked.summaries, "", None
     )
     for source in (sources.kernels, sources.cuda):
         lines = [line for line in source.splitlines() if "evil" in line or line.startswith("//   a")]

@@ -68,7 +68,7 @@ def mixing(codec=None, **changes) -> PathBody:
 def test_manifests_can_be_read_again(name):
     path = folder("specs") / f"{name}.relax"
     typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))
-    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, name, None)
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, name, None)
     plan = manifest.decode(manifest.encode(made.manifest))
     assert msgspec.json.encode(plan) == msgspec.json.encode(made.manifest)
     functions = set(re.findall(r'extern "C" (?:RELAXRT_\w+ )?void (\w+)\(', made.kernels))
@@ -77,7 +77,7 @@ def test_manifests_can_be_read_again(name):
 
 def test_the_manifest_names_the_states_that_begin_as_the_weights():
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", "relax updates { every = 4, delay = 1 }"), {}))
-    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, "spec", F32)
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, "spec", F32)
     (plan,) = made.manifest.bodies
     assert plan.weight_states == ("start", "anchor")
     assert "anchor" in plan.replicated_states and "start" not in plan.replicated_states
@@ -98,7 +98,7 @@ def test_the_manifest_names_the_statistics_states(value, expected):
     }}
     relax with a"""
     typed = pipeline.to_checked(pipeline.to_spec(Source("spec", text), {}))
-    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, "spec", F32)
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, "spec", F32)
     assert made.manifest.bodies[0].statistics_states == expected
 
 

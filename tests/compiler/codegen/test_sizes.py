@@ -13,7 +13,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 
 def sources(text: str) -> tuple[str, str]:
     typed = pipeline.to_checked(pipeline.to_spec(Source("t.relax", text), {}))
-    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, "t", None)
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, "t", None)
     return made.kernels, made.cuda
 
 

@@ -119,11 +119,11 @@ def pieces_lines(pieces: tuple[Piece, ...]) -> list[str]:
 def test_golden(name: str, update_golden: bool) -> None:
     typed = typed_of(name)
     paths = pipeline.to_paths(typed.program)
-    texts = {"explained.txt": explain(typed.program, paths, typed.facts, [1, 2, 4], [4])}
+    texts = {"explained.txt": explain(typed.program, paths, typed.summaries, [1, 2, 4], [4])}
     if name in KERNELS:
         texts["kernels.txt"] = kernels_text(paths)
     if name in SCHEDULES:
-        manifest = emit(typed.program, paths, typed.facts, name, None).manifest
+        manifest = emit(typed.program, paths, typed.summaries, name, None).manifest
         transfers = transfers_text(manifest.bodies, manifest.piece_bytes, manifest.seed)
         texts["schedule.txt"] = schedule_text(schedule_plan(manifest, MODEL, WORKERS, RANK)) + transfers
     for file, text in texts.items():

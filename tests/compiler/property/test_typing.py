@@ -125,7 +125,7 @@ def test_a_typed_program_is_well_formed_and_printable(seed: int) -> None:
     printed = print_program(found.program)
     again = typed(f"{printed}\nrelax with body0\n")
     assert again is not None and print_program(again.program) == printed
-    assert again.facts == found.facts
+    assert again.summaries == found.summaries
 
 
 class Descent:
@@ -145,7 +145,7 @@ class Descent:
 @given(st.integers(0, 2**31))
 def test_replicated_values_have_the_same_bits_on_all_workers(seed: int) -> None:
     found = typed(written(seed))
-    if found is None or found.facts[0].replication != "replicated":
+    if found is None or found.summaries[0].replication != "replicated":
         return
     interpreter = Interpreter(found.program, [Parameter(0, "p", (7,), "f32")], 3, optimizer=Descent())
     draw = np.random.default_rng(seed)

@@ -57,7 +57,7 @@ relax with user
 def emitted(name: str) -> PlanSources:
     source = Source(name, ELSEWHERE) if name == "user" else Source.read(folder("specs") / f"{name}.relax")
     typed = pipeline.to_checked(pipeline.to_spec(source, {}))
-    return emit(typed.program, pipeline.to_paths(typed.program), typed.facts, name, SAMPLE[name])
+    return emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, name, SAMPLE[name])
 
 
 @pytest.fixture(scope="module")

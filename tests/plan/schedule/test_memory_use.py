@@ -32,7 +32,7 @@ WHOLE_TENSORS = {"bagua_minmax", "dgc", "powersgd_plus", "terngrad", "topk"}
 def count(spec: str, workers: int) -> tuple[float, ...]:
     """Return the bytes per parameter: states, in flight, saved, workspace, total."""
     checked = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {}))
-    manifest = emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "", GPT2).manifest
+    manifest = emit(checked.program, pipeline.to_paths(checked.program), checked.summaries, "", GPT2).manifest
     return bytes_per_parameter(manifest, GPT2, workers)
 
 

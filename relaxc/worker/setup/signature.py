@@ -1,4 +1,4 @@
-"""Hashes and compares the *facts* that must match on all workers, such as the plan and the parameter shapes."""
+"""Hashes and compares *signatures*: the values that must match on all workers, such as the plan and the shapes."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from itertools import zip_longest
 
 import msgspec
 
-Facts = Mapping[str, str | list[str]]
+Signature = Mapping[str, str | list[str]]
 """Values by their names in messages. An error names the first item that differs."""
 
 
-def hash_of(facts: Facts) -> str:
-    return hashlib.sha256(msgspec.json.encode(facts)).hexdigest()[:16]
+def hash_of(signature: Signature) -> str:
+    return hashlib.sha256(msgspec.json.encode(signature)).hexdigest()[:16]
 
 
 def difference(left: str | Sequence[str], right: str | Sequence[str]) -> tuple[str, str] | None:
-    """Return the first items in which two values of a fact differ, or None if the values are equal."""
+    """Return the first items in which two values differ, or None if the values are equal."""
     items = [[value] if isinstance(value, str) else value for value in (left, right)]
     return next(((a, b) for a, b in zip_longest(*items, fillvalue="none") if a != b), None)
