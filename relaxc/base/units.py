@@ -48,7 +48,7 @@ def seconds(value: float, unit: str) -> float | None:
     return value * TIMES[unit] if unit in TIMES else None
 
 
-def wrong_rate(bits: float) -> str | None:
+def why_invalid_rate(bits: float) -> str | None:
     """Why a link can't have a rate of `bits` per second. None if it can."""
     if not bits > 0:
         return "a link needs a rate above 0"
@@ -57,14 +57,14 @@ def wrong_rate(bits: float) -> str | None:
     return "faster than 100 Tbit/s" if bits > FASTEST else None
 
 
-def wrong_latency(time: float) -> str | None:
+def why_invalid_latency(time: float) -> str | None:
     """Why a link can't have a latency of `time` seconds. None if it can."""
     if not time >= 0:
         return "a latency can't be negative"
     return "longer than 10 s" if time > MAX_LATENCY else None
 
 
-def wrong_loss(fraction: float) -> str | None:
+def why_invalid_loss(fraction: float) -> str | None:
     """Why a link can't lose this fraction of its packets. None if it can."""
     return None if 0 <= fraction <= LARGEST_LOSS else "not between 0 and 50 %"
 

@@ -131,7 +131,7 @@ class MemberProgress(Progress):
         """Continue from the progress of another worker."""
         self.iterations = other.iterations
         self.last_result = other.last_result
-        self.asked = other.asked
+        self.last_due = other.last_due
 
 
 class Application(msgspec.Struct, frozen=True, tag=True):

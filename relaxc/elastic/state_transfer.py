@@ -165,7 +165,7 @@ class StateTransfer:
             state = state or empty
             # A checkpoint counts as a result, so a member that returns later can't replace it by an older state.
             last_result = membership.view.number if best.iterations else 0, 0
-            progress.take_over(MemberProgress(best.iterations, progress.asked, last_result=last_result))
+            progress.take_over(MemberProgress(best.iterations, progress.last_due, last_result=last_result))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
         is_donor = groups.rank == self._donor

@@ -60,13 +60,13 @@ def align_shards(replica: Replica, training: TrainingObjects, progress: Progress
     ends = [value for key, value in sorted(counters.items()) if key.split("/")[2:] == ["t"]]
     own = {
         "order": [*(t - progress.iterations for t in ends), -progress.iterations],
-        "progress": [progress.iterations, progress.asked],
+        "progress": [progress.iterations, progress.last_due],
         "counters": counters,
         "passes": state.passes,
         "settings": encode(training.copy_settings()).numpy().tobytes(),
     }
     chosen = min(replica.gather(own), key=lambda each: each["order"])
-    progress.iterations, progress.asked = chosen["progress"]
+    progress.iterations, progress.last_due = chosen["progress"]
     training.set_settings(decode(torch.frombuffer(bytearray(chosen["settings"]), dtype=torch.uint8)))
     return replace(state.where(lambda key: key.kind != "control").updated(chosen["counters"]), passes=chosen["passes"])
 

@@ -195,7 +195,7 @@ class AutotunedPlan:
     def __init__(self, adapter: Adapter | None, workers: int) -> None:
         self._adapter = adapter
         self._workers = workers
-        self._asked: dict[int, int] = {}
+        self._last_due: dict[int, int] = {}
         """For each period, the iteration in which `every` has last returned True."""
 
     def __getattr__(self, name: str) -> Any:
@@ -217,8 +217,8 @@ class AutotunedPlan:
         return 0 if self._adapter is None else self._adapter.ended_exchanges
 
     def every(self, period: int) -> bool:
-        if is_due := self.iterations // period != self._asked.get(period, 0) // period:
-            self._asked[period] = self.iterations
+        if is_due := self.iterations // period != self._last_due.get(period, 0) // period:
+            self._last_due[period] = self.iterations
         return is_due
 
     def consensus(self) -> AbstractContextManager[None]:

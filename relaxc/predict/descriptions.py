@@ -60,13 +60,15 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     kind = sent.exchange.kind
     if kind in EXTREMES:
         result = f"all workers get the {kind} over the workers"
-        return (*WITH_ALL[:1], result) if sent.coded else (f"the values are sent exactly, as for a sum, and {result}",)
-    is_native = exchange is split_gradient_exchange(body.statements)[0]
-    if is_native and sent.codec is None:
+        if sent.pre_encoded:
+            return WITH_ALL[0], result
+        return (f"the values are sent exactly, as for a sum, and {result}",)
+    is_gradient_exchange = exchange is split_gradient_exchange(body.statements)[0]
+    if is_gradient_exchange and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
-    has_no_route = is_with_neighbours(sent) or sent.coded or sent.is_scalar
+    has_no_route = is_with_neighbours(sent) or sent.pre_encoded or sent.is_scalar
     if sent.codec is not None and not has_no_route:
-        return ROUTES[exchange.route].describe(kind, WHEN if is_native else "each worker")
+        return ROUTES[exchange.route].describe(kind, WHEN if is_gradient_exchange else "each worker")
     return _sentences_without_route(sent)
 
 

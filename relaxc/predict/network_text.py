@@ -13,9 +13,9 @@ from relaxc.base.units import (
     measure,
     rate,
     seconds,
-    wrong_latency,
-    wrong_loss,
-    wrong_rate,
+    why_invalid_latency,
+    why_invalid_loss,
+    why_invalid_rate,
 )
 from relaxc.compiler.syntax.diagnostics import did_you_mean, did_you_mean_unit, join_words
 from relaxc.errors import ModelError
@@ -82,11 +82,11 @@ def _parse_measure(value: str, text: str) -> tuple[str, float]:
     """Parse a rate as ("bandwidth", bits per second), a time as ("latency", seconds), or ("loss", fraction)."""
     number, unit = measure(value) or (0.0, "")
     if (bits := rate(number, unit)) is not None:
-        kind, amount, problem, wanted = "bandwidth", bits, wrong_rate(bits), RATE_WANTED
+        kind, amount, problem, wanted = "bandwidth", bits, why_invalid_rate(bits), RATE_WANTED
     elif (time := seconds(number, unit)) is not None:
-        kind, amount, problem, wanted = "latency", time, wrong_latency(time), LATENCY_WANTED
+        kind, amount, problem, wanted = "latency", time, why_invalid_latency(time), LATENCY_WANTED
     elif unit == "%":
-        kind, amount, problem, wanted = "loss", number / 100, wrong_loss(number / 100), LOSS_WANTED
+        kind, amount, problem, wanted = "loss", number / 100, why_invalid_loss(number / 100), LOSS_WANTED
     else:
         help_ = did_you_mean_unit(value, UNITS) or f"give {RATE_WANTED}, and {LATENCY_WANTED}"
         raise _error(text, f"`{value}`: neither a rate nor a time", help_)

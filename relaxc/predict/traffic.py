@@ -55,7 +55,7 @@ class Sent:
     exchange: Exchange
     codec: Codec | None
     """None for uncompressed values in an all-reduce."""
-    coded: bool
+    pre_encoded: bool
     """Whether the program encodes the value itself, with `encode`."""
     fraction: float | None
     """The fraction of iterations in which the exchange runs. None if the fraction is only known at run time."""
@@ -126,12 +126,12 @@ def near_codecs(body: Body, topology: Topology) -> tuple[Codec, ...]:
     return tuple(dict.fromkeys(codecs))
 
 
-def roundings(sent: Sent, workers: int) -> int:
+def times_encoded(sent: Sent, workers: int) -> int:
     """How often a value is encoded between a worker's contribution and the result."""
     if sent.codec is None or sent.codec == EXACT:
         return 0
     route = route_for(sent.exchange.route, sent.exchange.has_open_route, workers)
-    return 1 if gathers(sent.exchange.kind, sent.coded, sent.exchange.route) else ROUTES[route].encodings
+    return 1 if gathers(sent.exchange.kind, sent.pre_encoded, sent.exchange.route) else ROUTES[route].encodings
 
 
 def impossible_counts(body: Body, workers: Sequence[int]) -> dict[int, str]:

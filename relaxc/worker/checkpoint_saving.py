@@ -1,7 +1,7 @@
 """Saves a plan's state: as an entry in the optimizer's `state_dict()`, or as a dictionary of its own.
 
-The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `asked` from
-`Progress`. Between two steps, the first optimizer's entry also has:
+The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `last_due`
+from `Progress`. Between two steps, the first optimizer's entry also has:
 
     state       this worker's `State`, with the weights that differ between the workers
     place       this rank, and then the worker of each rank
@@ -49,7 +49,7 @@ def _entry_without_state(worker: BaseWorker) -> dict[str, Any]:
     return {
         "plan": worker.scheduled.manifest.hash,
         "iterations": progress.iterations,
-        "asked": dict(progress.asked),
+        "last_due": dict(progress.last_due),
     }
 
 

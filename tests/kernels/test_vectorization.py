@@ -17,7 +17,7 @@ from relaxc.base.resources import folder
 from relaxc.build.compiler import KERNEL_FLAGS, find
 from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
-from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
+from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, gradient_exchange
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
@@ -119,7 +119,7 @@ def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: P
     kernels = Kernels(("f32", "bf16"))
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:
         if body.gradient is not None:
-            native_exchange(body.gradient, kernels)
+            gradient_exchange(body.gradient, kernels)
         program_plan(body, kernels)
     source = emit_kernels([*kernels.by_symbol.values(), *kernels.measuring.values()])
     assert not scalar_loops(source, processor, tmp_path)

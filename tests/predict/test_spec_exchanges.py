@@ -11,7 +11,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.schedule.mean_bytes import MeanBytes, mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule
 from relaxc.predict.descriptions import describe_exchange
-from relaxc.predict.traffic import first_iteration, roundings, schedule_statement, sent_in
+from relaxc.predict.traffic import first_iteration, schedule_statement, sent_in, times_encoded
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""
@@ -44,7 +44,7 @@ def test_a_delayed_encoded_gradient() -> None:
     body = body_of(text)
     (sent,) = sent_in(body, "")
     assert per_iteration(text, "", 4).size == about(1.5 * CODE) and per_iteration(text, "", 1).size == 0
-    assert roundings(sent, 4) == 2
+    assert times_encoded(sent, 4) == 2
 
 
 @pytest.mark.parametrize(

@@ -122,10 +122,10 @@ def body(
     )
 
 
-def transfer(kind: str, codec: Codec, feedback: str = "none", coded: bool = False) -> Transfer:
+def transfer(kind: str, codec: Codec, feedback: str = "none", pre_encoded: bool = False) -> Transfer:
     topology = Topology("ring") if kind == "mix" else None
     exchange = Exchange(kind, Read("x"), codec, feedback, "all", topology, 0)
-    return Transfer(exchange, "message", "message", 0, 1, pre_encoded=coded)
+    return Transfer(exchange, "message", "message", 0, 1, pre_encoded=pre_encoded)
 
 
 def finite(value: Array, old: Array) -> Array:
@@ -318,7 +318,7 @@ def _choco_sends(codec: Codec) -> Case:
 
     return Case(
         f"choco sends {codec.text}",
-        body(fused_kernel, "seen", transfer=transfer("mix", codec, coded=True)),
+        body(fused_kernel, "seen", transfer=transfer("mix", codec, pre_encoded=True)),
         fused_kernel,
         meaning,
     )
@@ -334,7 +334,7 @@ def _choco_receives(codec: Codec) -> Case:
         around = finite(w["around"] + mixed, w["around"])
         return Outcome({"around": around, "weight": w["weight"] + w.number(0.4) * (around - w["seen"])})
 
-    made = body(fused_kernel, "around seen", transfer=transfer("mix", codec, coded=True))
+    made = body(fused_kernel, "around seen", transfer=transfer("mix", codec, pre_encoded=True))
     return Case(f"choco receives {codec.text}", made, fused_kernel, meaning)
 
 
@@ -375,7 +375,10 @@ def _mean_of_codes(codec: Codec) -> Case:
         return Outcome({"grad": total(w.arrived()) * (w.real(1) / w.real(WORKERS))})
 
     return Case(
-        f"mean of {codec.text}", body(fused_kernel, transfer=transfer("mean", codec, coded=True)), fused_kernel, meaning
+        f"mean of {codec.text}",
+        body(fused_kernel, transfer=transfer("mean", codec, pre_encoded=True)),
+        fused_kernel,
+        meaning,
     )
 
 
@@ -400,7 +403,7 @@ def _swarm_sends(codec: Codec) -> Case:
         message = w.code(w["weight"])
         return Outcome({"weight": w["weight"] - w.decode(message, w["weight"]), "saved.0": w["weight"]}, message)
 
-    made = body(fused_kernel, transfer=transfer("mix", codec, coded=True), kept=1)
+    made = body(fused_kernel, transfer=transfer("mix", codec, pre_encoded=True), kept=1)
     return Case(f"swarm sends {codec.text}", made, fused_kernel, meaning)
 
 
@@ -428,7 +431,7 @@ def _swarm_receives(codec: Codec) -> Case:
         parts = w.arrived(near=w["saved.0"] * w.number(2))
         return Outcome({"weight": w["weight"] + total([x * w.number(k) for x, k in zip(parts, WEIGHTS, strict=True)])})
 
-    made = body(fused_kernel, transfer=transfer("mix", codec, coded=True), kept=1)
+    made = body(fused_kernel, transfer=transfer("mix", codec, pre_encoded=True), kept=1)
     return Case(f"swarm receives {codec.text}", made, fused_kernel, meaning)
 
 

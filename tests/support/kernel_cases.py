@@ -11,7 +11,7 @@ from fused_kernel_cases import modulo, per_tensor
 
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
-from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
+from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, gradient_exchange
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
@@ -121,7 +121,7 @@ def of_specs(dtypes: tuple[str, ...] = DTYPES) -> tuple[BlockKernel, ...]:
         typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))
         for body in pipeline.to_paths(typed.program).bodies:
             if body.gradient is not None:
-                native_exchange(body.gradient, kernels)
+                gradient_exchange(body.gradient, kernels)
             program_plan(body, kernels)
     return tuple(kernels.by_symbol.values())
 

@@ -135,12 +135,12 @@ def _blocks(codec: Codec, values: Rows) -> Iterator[tuple[Rows, int, int]]:
 
 def can_vectorize_exchange(exchange: Exchange, values: Rows | EncodedBatch | Sequence[Any]) -> bool:
     """Whether this module supports the exchange. Others run worker by worker."""
-    coded = isinstance(values, EncodedBatch)
+    pre_encoded = isinstance(values, EncodedBatch)
     if isinstance(values, list) and not isinstance(values[0], float):
         return False
     if exchange.codec is not None and not can_vectorize_codec(exchange.codec):
         return False
-    return gathers(exchange.kind, coded, exchange.route) or exchange.codec is None or exchange.codec.near is None
+    return gathers(exchange.kind, pre_encoded, exchange.route) or exchange.codec is None or exchange.codec.near is None
 
 
 @dataclass
@@ -490,19 +490,19 @@ class VectorizedInterpreter(Interpreter):
         return self.residuals[key]
 
     def _exchange(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
-        coded = isinstance(values, EncodedBatch) or isinstance(values[0], Encoded)
-        scalar = not coded and self._stacked(values, scope).shape[1] != scope.parameter.elements
+        pre_encoded = isinstance(values, EncodedBatch) or isinstance(values[0], Encoded)
+        scalar = not pre_encoded and self._stacked(values, scope).shape[1] != scope.parameter.elements
         parameter = scalar_of(scope.parameter) if scalar else scope.parameter
         if can_vectorize_exchange(exchange, values):
             topology = exchange.topology
             matrix = None if topology is None else rows_of(topology, self.workers, scope.round, self.seed)
             residuals = self.residuals_of(exchange.encoding_id, parameter)
-            rows = values if coded else self._stacked(values, scope)
+            rows = values if pre_encoded else self._stacked(values, scope)
             keys = self._keys(exchange.encoding_id, parameter)
             return VectorizedExchange(
                 exchange, rows, residuals, parameter, self.seed, self.iteration, keys, matrix
             ).run()
-        if coded:  # the remaining exchanges run worker by worker
+        if pre_encoded:  # the remaining exchanges run worker by worker
             operands = list(values)
         else:
             rows = self._stacked(values, scope)

@@ -371,7 +371,7 @@ def _cluster_value(clause: tree.Clause, params: ParamTable, report: Collector) -
             is_right = number is not None and 1 <= number <= limit and number == int(number)
         else:
             number = units.rate(value.value, value.unit) if isinstance(value, tree.Quantity) else None
-            is_right = number is not None and units.wrong_rate(number) is None
+            is_right = number is not None and units.why_invalid_rate(number) is None
         if is_right:
             return number
         wanted = f"a whole number from 1 to {limit}" if limit else "a rate such as 100Mbps or 10Gbps"

@@ -93,7 +93,7 @@ def trains_torchscript(model: nn.Module) -> bool:
 def bits_per_second(bandwidth: str | float) -> float:
     """Read the argument `bandwidth`. Raises ExchangeError (RX0607) if no link has such a rate."""
     bits = units.rate(*units.measure(bandwidth) or (0.0, "")) if isinstance(bandwidth, str) else bandwidth
-    if not isinstance(bits, int | float) or units.wrong_rate(bits):
+    if not isinstance(bits, int | float) or units.why_invalid_rate(bits):
         raise ExchangeError("RX0607", f"bandwidth = {bandwidth!r}", f"give {units.RATE_WANTED}, or bits per second")
     return float(bits)
 

@@ -89,7 +89,7 @@ class Progress:
 
     iterations: int = 0
     """The iterations that the run has completed. Each ends with the step of the last optimizer."""
-    asked: dict[int, int] = field(default_factory=dict)
+    last_due: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
     restarted_at: int = 0
     """The iterations at the last restart that has dropped the exchanges in flight."""

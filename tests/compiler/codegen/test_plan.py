@@ -60,7 +60,7 @@ def mixing(codec=None, **changes) -> PathBody:
     """The two kernels of CHOCO."""
     sends = FusedKernel((), (store_to("seen", apply("+", Read("seen"), Read("coded"))),), encodes=0, value=W)
     receives = FusedKernel((), (store_to("weight", apply("+", W, Read("arrived"))),), decodes=0)
-    made = body(sends, "seen", transfer=transfer("mix", codec or codecs.minmax(8), coded=True))
+    made = body(sends, "seen", transfer=transfer("mix", codec or codecs.minmax(8), pre_encoded=True))
     return replace(made, fused_kernels=(sends, receives), paths=(line(("end_of_step", ())),), **changes)
 
 

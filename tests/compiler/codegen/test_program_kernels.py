@@ -85,7 +85,7 @@ kernel k: before bf16, f32 in f32, inputs none
     operand 1[i] <- %6"""
     stores = (store_to("seen", apply("+", Read("seen"), Read("coded"))),)
     fused_kernel = FusedKernel((), stores, encodes=0, value=apply("-", W, Read("seen")))
-    made = body(fused_kernel, "seen", transfer=transfer("mix", codecs.cast("bf16"), coded=True))
+    made = body(fused_kernel, "seen", transfer=transfer("mix", codecs.cast("bf16"), pre_encoded=True))
     assert str(build_fused_kernel("k", made, fused_kernel, "f32").kernel) == text
 
 
@@ -165,7 +165,7 @@ def test_impossible_kernels_are_errors():
         build_fused_kernel("k", body(measured, transfer=transfer("mix", codecs.minmax(8))), measured, "f32")
     unknown = FusedKernel((), (store_to("weight", Read("arrived")),), decodes=0)
     with pytest.raises(TypeError, match="without a decode reference"):
-        build_fused_kernel("k", body(unknown, transfer=transfer("mix", modulo(8), coded=True)), unknown, "f32")
+        build_fused_kernel("k", body(unknown, transfer=transfer("mix", modulo(8), pre_encoded=True)), unknown, "f32")
     nothing = FusedKernel((), (store_to("weight", Read("coded")),))
     with pytest.raises(TypeError, match="encodes nothing"):
         build_fused_kernel("k", body(nothing), nothing, "f32")

@@ -14,7 +14,7 @@ from relaxc.base.resources import folder
 from relaxc.cli.explain import explain
 from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
-from relaxc.compiler.codegen.exchange_kernels import Kernels, native_exchange
+from relaxc.compiler.codegen.exchange_kernels import Kernels, gradient_exchange
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.paths import PathBody, Paths
@@ -52,7 +52,7 @@ def kernels_text(paths: Paths) -> str:
     for body in paths.bodies:
         kernels = Kernels(("f32",))
         if body.gradient is not None:
-            native_exchange(body.gradient, kernels)
+            gradient_exchange(body.gradient, kernels)
         parts += [str(kernel) for kernel in kernels.by_symbol.values()]
         parts += fused_kernels_text(body)
     return "\n\n".join(parts) + "\n" if parts else "nothing is computed\n"

@@ -40,7 +40,7 @@ def algorithm(statements: str, states: str = "") -> str:
 # --- native gradients
 
 
-def test_the_mean_of_gradients_is_native_and_leaves_no_paths() -> None:
+def test_the_mean_of_gradients_is_the_gradient_exchange_and_leaves_no_paths() -> None:
     made = body("relax gradients { compress = 8bit }")
     assert made.gradient is not None and made.gradient.kind == "mean"
     assert (made.paths, made.fused_kernels, made.transfers) == ((), (), ())

@@ -162,9 +162,9 @@ def launches() -> list[Any]:
         kernels = Kernels(("f32", "f64"))
         for body in pipeline.to_paths(typed.program).bodies:
             if body.gradient is not None:
-                from relaxc.compiler.codegen.exchange_kernels import native_exchange
+                from relaxc.compiler.codegen.exchange_kernels import gradient_exchange
 
-                native_exchange(body.gradient, kernels)
+                gradient_exchange(body.gradient, kernels)
             if body.paths:
                 program_plan(body, kernels)
         found += emit_cuda(tuple(kernels.by_symbol.values()))[1]

@@ -11,7 +11,7 @@ import importlib.util
 import os
 import sys
 
-CHANGES = {
+PATCHES = {
     "torch": ("run.patch_ddp", "replace_ddp"),
     "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "patch_fully_shard"),
     "torch.distributed.checkpoint._dedup_save_plans": ("fsdp.patch", "save_first_replica"),
@@ -19,16 +19,16 @@ CHANGES = {
 }
 """Maps a module to the module and function in relaxc.integrations that patch it at the end of its import."""
 if "RELAXC_RUN_PREDICT" in os.environ:
-    CHANGES = {"torch": ("run.recorder", "measure_script"), "deepspeed": ("run.recorder", "measure_zero")}
+    PATCHES = {"torch": ("run.recorder", "measure_script"), "deepspeed": ("run.recorder", "measure_zero")}
 
 
 class TorchFinder:
-    """Finds the modules of CHANGES as the other finders do, and adds a step to the end of their imports."""
+    """Finds the modules of PATCHES as the other finders do, and adds a step to the end of their imports."""
 
     _is_searching = False
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> importlib.machinery.ModuleSpec | None:
-        if name not in CHANGES or self._is_searching:
+        if name not in PATCHES or self._is_searching:
             return None
         # The finder stays in sys.meta_path, because libraries also call find_spec("torch") without importing torch.
         self._is_searching = True
@@ -39,15 +39,15 @@ class TorchFinder:
         if spec is not None and spec.loader is not None:
             execute = spec.loader.exec_module
 
-            def execute_and_replace(module: object) -> None:
+            def execute_and_patch(module: object) -> None:
                 execute(module)  # type: ignore[arg-type]
-                _change(name, module)
+                _patch(name, module)
 
-            spec.loader.exec_module = execute_and_replace  # type: ignore[method-assign]
+            spec.loader.exec_module = execute_and_patch  # type: ignore[method-assign]
         return spec
 
 
-def _change(name: str, module: object) -> None:
+def _patch(name: str, module: object) -> None:
     # The script may start a program of another environment, for example to evaluate. That program must run as usual.
     package = importlib.util.find_spec("relaxc")
     if package is None or package.origin is None:  # A mere folder named relaxc has no origin.
@@ -57,7 +57,7 @@ def _change(name: str, module: object) -> None:
                 "If this process trains, install relaxc there\n"
             )
         return
-    source, function = CHANGES[name]
+    source, function = PATCHES[name]
     getattr(importlib.import_module(f"relaxc.integrations.{source}"), function)(module)
 
 
