@@ -96,31 +96,31 @@ def count_replicas(workers: int, shards: int) -> int:
 
 
 def replicas_on(network: Network, workers: int, shards: int = 1) -> tuple[int, Network]:
-    """Return the number of replicas on `--workers` processes, and the network with `per_machine` in replicas.
+    """Return the number of replicas on `--workers` processes, and the network with `per_host` in replicas.
 
-    A prediction counts replicas, while the options count processes. Without `per_machine`, a host has one replica.
+    A prediction counts replicas, while the options count processes. Without `per_host`, a host has one replica.
 
     Raises:
         ModelError: (RX0442) The processes don't fill the hosts, or a host doesn't hold whole replicas.
     """
-    per_machine = shards if network.per_machine == 1 else network.per_machine
+    per_host = shards if network.per_host == 1 else network.per_host
     replicas = count_replicas(workers, shards)
-    if workers % per_machine:
-        problem = f"{workers} workers don't fill hosts of {per_machine}"
-        raise ModelError("RX0442", problem, "give a multiple of per_machine")
-    return replicas, with_hosts_of(network, per_machine, shards)
+    if workers % per_host:
+        problem = f"{workers} workers don't fill hosts of {per_host}"
+        raise ModelError("RX0442", problem, "give a multiple of per_host")
+    return replicas, with_hosts_of(network, per_host, shards)
 
 
 def with_hosts_of(network: Network, processes: int, shards: int) -> Network:
-    """Return the network for hosts with this number of `processes`. Its `per_machine` counts replicas.
+    """Return the network for hosts with this number of `processes`. Its `per_host` counts replicas.
 
     Raises ModelError (RX0442) if a replica would span two hosts.
     """
     if processes % shards:
         problem = f"hosts of {processes} processes don't hold whole replicas of {shards} shards"
-        help = "a prediction needs each replica within a host, so give a per_machine that the shards divide"
+        help = "a prediction needs each replica within a host, so give a per_host that the shards divide"
         raise ModelError("RX0442", problem, help)
-    return replace(network, per_machine=processes // shards)
+    return replace(network, per_host=processes // shards)
 
 
 def console() -> Console:

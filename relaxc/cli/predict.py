@@ -30,7 +30,7 @@ class _Cluster:
     """The cluster that the options describe. Exactly one of `hosts` and `workers` is given."""
 
     link: Network
-    per_machine: int | None
+    per_host: int | None
     """The processes on each host, if `--network` gives them."""
     hosts: int | None
     workers: int | None
@@ -40,19 +40,19 @@ class _Cluster:
         """The options that `relaxc run` needs on this cluster."""
         return [] if self.link.offload is None else ["--offload"]
 
-    def replicas(self, per_machine: int, shards: int) -> tuple[Network, int]:
+    def replicas(self, per_host: int, shards: int) -> tuple[Network, int]:
         """Return the network and the number of replicas for a `Target`. Raises UsageError and ModelError (RX0442)."""
-        network = model_options.with_hosts_of(self.link, per_machine, shards)
+        network = model_options.with_hosts_of(self.link, per_host, shards)
         if self.workers is None:
             assert self.hosts is not None
-            return network, self.hosts * network.per_machine
-        replicas, _ = model_options.replicas_on(replace(self.link, per_machine=per_machine), self.workers, shards)
+            return network, self.hosts * network.per_host
+        replicas, _ = model_options.replicas_on(replace(self.link, per_host=per_host), self.workers, shards)
         if replicas < 2:
             raise UsageError(f"a prediction needs at least 2 replicas of the model: give --workers {2 * shards}")
         return network, replicas
 
-    def assumptions(self, per_machine: int) -> str:
-        network = describe_network(replace(self.link, per_machine=per_machine))
+    def assumptions(self, per_host: int) -> str:
+        network = describe_network(replace(self.link, per_host=per_host))
         return f"Assumed: {network}, and the same batch size for each process."
 
 
@@ -113,20 +113,20 @@ def _read_cluster(network: str | None, hosts: int | None, workers: int | None, o
         raise UsageError('give the link of each host, for example --network "1Gbps, 200us"')
     if (hosts is None) == (workers is None):
         raise UsageError("give either --hosts or --workers, for example --hosts 2")
-    link, per_machine = parse_network(network), parse_measures(network).get("per_machine")
+    link, per_host = parse_network(network), parse_measures(network).get("per_host")
     if offload and link.offload is None:
         link = replace(link, offload=LinearCost(0.0, BITS / COPY_RATE))
-    return _Cluster(link, None if per_machine is None else int(per_machine), hosts, workers)
+    return _Cluster(link, None if per_host is None else int(per_host), hosts, workers)
 
 
 # --- a model
 
 
 def _report_for_model(model: str, sample: str | None, seconds: float, cluster: _Cluster, shards: str) -> RankingReport:
-    if shards == "host" and cluster.per_machine is None:
-        raise UsageError('--shards host needs the processes on a host, for example --network "1Gbps, per_machine=8"')
-    shard_count = (cluster.per_machine or 1) if shards == "host" else int(shards or 1)
-    per_host = cluster.per_machine or shard_count
+    if shards == "host" and cluster.per_host is None:
+        raise UsageError('--shards host needs the processes on a host, for example --network "1Gbps, per_host=8"')
+    shard_count = (cluster.per_host or 1) if shards == "host" else int(shards or 1)
+    per_host = cluster.per_host or shard_count
     network, replicas = cluster.replicas(per_host, shard_count)  # Mistakes are reported before the model is loaded.
     profile = model_options.profile_of(model, sample, seconds, shard_count)
     notes = [f"Note: {note}." for note in model_options.notes(profile)]
@@ -154,7 +154,7 @@ def _predict_script(command: list[str], variables: Mapping[str, str], cluster: _
 def _report_for_script(script: ScriptProfile, cluster: _Cluster, shards: str) -> RankingReport:
     assert script.profile is not None
     profile, options, notes = script.profile, cluster.run_options, list(_measurements(script, script.profile))
-    per_host = cluster.per_machine or script.processes
+    per_host = cluster.per_host or script.processes
     if script.has_one_replica:
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_host)
         options += [] if script.mesh_remedy else ["--shards", shards or "host"]

@@ -37,7 +37,7 @@ def explain_iteration(
     from relaxc.tools.page import PageContent, advice_for, page, ratios_to_ddp, trace_events
 
     manifest = pipeline.to_manifest(program, name)
-    forecast = Forecast(manifest, target.profile, target.workers, target.network.per_machine)
+    forecast = Forecast(manifest, target.profile, target.workers, target.network.per_host)
     timeline = forecast.over(target.network)
     setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
@@ -89,13 +89,13 @@ def _transport(manifest: Manifest, target: Target) -> str:
     network = target.network
     if network.offload is not None:
         return f"Gloo, since {OFFLOADED}"
-    hosts = target.workers // network.per_machine
+    hosts = target.workers // network.per_host
     return describe_transport(manifest, hosts, network.link.fixed if hosts > 1 else 0.0, target.profile.shards > 1)
 
 
 def _setting(target: Target, planned_workers: int) -> str:
     shards = target.profile.shards
     replicas = f" in {target.workers} replicas of {shards} shards" if shards > 1 else ""
-    network = replace(target.network, per_machine=target.network.per_machine * shards)
+    network = replace(target.network, per_host=target.network.per_host * shards)
     hosts = f", whose {planned_workers} hosts act as one worker each," if planned_workers < target.workers else ""
     return f"{target.workers * shards} workers{replicas}{hosts} over {describe_network(network)}"

@@ -97,7 +97,7 @@ def _network(text: str, workers: int) -> Network:
     from relaxc.predict.network_text import parse_network
 
     _, network = replicas_on(parse_network(text), workers)
-    if 1 < network.per_machine < workers:
+    if 1 < network.per_host < workers:
         sys.stderr.write(
             "warning: the losses are simulated with each process as a worker, while the times let the processes of a "
             "host act as one worker if a real run would\n"
@@ -127,7 +127,7 @@ def _curves(
         if network is not None:
             manifest = pipeline.to_manifest(program, name)
             profile = estimated_profile(task.parameters, computation)
-            seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network)
+            seconds = Forecast(manifest, profile, workers, network.per_host).seconds(network)
         curves.append(Curve(name, runs, seconds))
     return curves
 

@@ -48,7 +48,7 @@ class Network:
 
     link: LinearCost
     """A message between workers on different hosts. `fixed` is the delay in one direction."""
-    per_machine: int = 1
+    per_host: int = 1
     """Workers on a host. They share its link to other hosts."""
     inner: LinearCost | None = None
     """A message within a host. If it is None, such a message costs the same as `link`."""
@@ -74,7 +74,7 @@ class Network:
 def network_from_rates(
     bandwidth: float,
     latency: float = DEFAULT_LATENCY,
-    per_machine: int = 1,
+    per_host: int = 1,
     inner: float | None = None,
     loss: float = 0.0,
     offload: float | None = None,
@@ -82,7 +82,7 @@ def network_from_rates(
     """Make a network. Rates are in bits per second, and `latency` is half of the round trip, in seconds."""
     within_host = None if inner is None else LinearCost(min(latency, DEFAULT_LATENCY), BITS / inner)
     copies = None if offload is None else LinearCost(0.0, BITS / offload)
-    return Network(LinearCost(latency, BITS_ON_A_LINK / bandwidth), per_machine, within_host, loss, copies)
+    return Network(LinearCost(latency, BITS_ON_A_LINK / bandwidth), per_host, within_host, loss, copies)
 
 
 def tcp_seconds_per_byte(loss: float, latency: float) -> float:
@@ -119,7 +119,7 @@ def ring_utilization(network: Network, workers: int) -> float:
 
 def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:
     """The longest round trip between neighbours, and the longest time of a byte."""
-    link = network.cost(within_host=workers <= network.per_machine)
+    link = network.cost(within_host=workers <= network.per_host)
     return 2 * link.fixed, link.each
 
 
@@ -134,42 +134,42 @@ class SharedLinks:
     into: float = 1.0
 
 
-def shared_links(exchange: ExchangePlan | None, workers: int, per_machine: int) -> SharedLinks:
+def shared_links(exchange: ExchangePlan | None, workers: int, per_host: int) -> SharedLinks:
     """Count how the messages of an exchange share the link of rank 0. None stands for messages from all to all."""
-    if per_machine == 1:
+    if per_host == 1:
         return SharedLinks()
     if exchange is None:
-        return _gathered_sharing(None, workers, per_machine)
+        return _gathered_sharing(None, workers, per_host)
     if not is_gathered(exchange):
-        return _routed_sharing(exchange.route, workers, per_machine)
+        return _routed_sharing(exchange.route, workers, per_host)
     topology = None if exchange.topology is None else from_plain(exchange.topology)
-    return _gathered_sharing(topology, workers, per_machine)
+    return _gathered_sharing(topology, workers, per_host)
 
 
 @cache
-def _routed_sharing(route: str, workers: int, per_machine: int) -> SharedLinks:
+def _routed_sharing(route: str, workers: int, per_host: int) -> SharedLinks:
     messages: list[RankPair] = []
-    for local in range(min(per_machine, workers)):
+    for local in range(min(per_host, workers)):
         operations = [operation for phase in ROUTES[route].phases(local, workers) for operation in phase]
         messages += [(local, o.peer) for o in operations if isinstance(o, Send)]
         messages += [(o.peer, local) for o in operations if isinstance(o, Receive)]
-    return _sharing(messages, per_machine)
+    return _sharing(messages, per_host)
 
 
 @cache
-def _gathered_sharing(topology: Topology | None, workers: int, per_machine: int) -> SharedLinks:
+def _gathered_sharing(topology: Topology | None, workers: int, per_host: int) -> SharedLinks:
     if topology is None:
-        return _sharing(list(permutations(range(workers), 2)), per_machine)
+        return _sharing(list(permutations(range(workers), 2)), per_host)
     if has_dynamic_pairs(topology):  # assume that each pair is on two different hosts
-        return SharedLinks(min(per_machine, workers), min(per_machine, workers))
+        return SharedLinks(min(per_host, workers), min(per_host, workers))
     messages: list[RankPair] = []
     for round in range(base_period(topology, workers)):
         messages += {(peer, rank) for rank, row in enumerate(rows(topology, workers, round, 0)) for peer, _ in row}
-    return _sharing(messages, per_machine)
+    return _sharing(messages, per_host)
 
 
-def _sharing(messages: Sequence[RankPair], per_machine: int) -> SharedLinks:
-    out = [sender for sender, receiver in messages if sender < per_machine <= receiver]
-    into = [receiver for sender, receiver in messages if receiver < per_machine <= sender]
+def _sharing(messages: Sequence[RankPair], per_host: int) -> SharedLinks:
+    out = [sender for sender, receiver in messages if sender < per_host <= receiver]
+    into = [receiver for sender, receiver in messages if receiver < per_host <= sender]
     own_out, own_in = out.count(0), into.count(0)
     return SharedLinks(len(out) / own_out if own_out else 1.0, len(into) / own_in if own_in else 1.0)

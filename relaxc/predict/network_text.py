@@ -22,15 +22,15 @@ from relaxc.errors import ModelError
 from relaxc.predict.network import DEFAULT_LATENCY, Network, network_from_rates
 
 RATES = ("bandwidth", "inner", "offload")
-KEYS = (*RATES, "latency", "loss", "per_machine")
+KEYS = (*RATES, "latency", "loss", "per_host")
 UNITS = (*TIMES, "kbps", "Mbps", "Gbps", "Tbps")
-EXAMPLE = "write it as --network '10Gbps, 50us, per_machine=4'"
+EXAMPLE = "write it as --network '10Gbps, 50us, per_host=4'"
 
 
 def parse_network(text: str) -> Network:
     """Read a network from text. Raises ModelError (RX0440) where the text is wrong.
 
-    In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4" only the bandwidth is required. The second value is the
+    In "10Gbps, 50us, 0.02%, inner=100Gbps, per_host=4" only the bandwidth is required. The second value is the
     latency, the third one the fraction of lost packets. `inner` is the bandwidth within a host. For workers that
     offload, `offload=12GB/s` is the rate of copies between a device and the CPU.
     """
@@ -38,7 +38,7 @@ def parse_network(text: str) -> Network:
     return network_from_rates(
         values["bandwidth"],
         values.get("latency", DEFAULT_LATENCY),
-        int(values.get("per_machine", 1)),
+        int(values.get("per_host", 1)),
         values.get("inner"),
         values.get("loss", 0.0),
         values.get("offload"),
@@ -67,9 +67,9 @@ def _parse_part(part: str, text: str) -> tuple[str, float]:
         return _parse_measure(part, text)
     if key not in KEYS:
         raise _error(text, f"a network has no `{key}`", did_you_mean(key, KEYS) or f"it has {join_words(KEYS)}")
-    if key == "per_machine":
+    if key == "per_host":
         if not value.isdecimal() or not 1 <= int(value) <= MAX_WORKERS:
-            raise _error(text, f"`{part}` is not a number of workers", "write per_machine=4")
+            raise _error(text, f"`{part}` is not a number of workers", "write per_host=4")
         return key, int(value)
     kind, number = _parse_measure(value, text)
     if kind != ("bandwidth" if key in RATES else key):
@@ -101,7 +101,7 @@ def _error(text: str, problem: str, help: str) -> ModelError:
 
 def describe_network(network: Network) -> str:
     """Describe a network as in `10 Gbit/s, 50 us, 4 per host`."""
-    per_host = f", {network.per_machine} per host" if network.per_machine > 1 else ""
+    per_host = f", {network.per_host} per host" if network.per_host > 1 else ""
     loss = f", {100 * network.loss:g} % loss" if network.loss else ""
     offload = ", with offload" if network.offload is not None else ""
     return f"{format_rate(network.rate)}, {format_seconds(network.link.fixed)}{loss}{per_host}{offload}"

@@ -56,7 +56,7 @@ class Target:
 
     @property
     def hosts(self) -> int:
-        return self.workers // self.network.per_machine
+        return self.workers // self.network.per_host
 
 
 @dataclass(frozen=True)
@@ -149,7 +149,7 @@ def rank(target: Target) -> Ranking:
 
     Example:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
-        >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
+        >>> network = network_from_rates(1e9, latency=200e-6, per_host=4)
         >>> rank(Target(profile, network, workers=8)).autotuned.spec
         'two_bits'
     """
@@ -201,9 +201,7 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
     step = forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
     fraction = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    memory = planned_memory(
-        manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
-    ).total
+    memory = planned_memory(manifest, parameters, target.workers, target.network.per_host, target.profile.shards).total
     depends_on_workers = manifest.has_matrices or not manifest.keeps_replicas_equal
     efficiency = None if manifest.has_asynchronous_exchanges else for_workers(spec, workers, depends_on_workers)
     return Prediction(spec, step, sent, fraction, memory, workers, efficiency)
@@ -215,10 +213,10 @@ def _forecast(manifest: Manifest, target: Target) -> Forecast:
     growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
     bucket, piece = int(growth * manifest.compressed_bucket_bytes), int(growth * manifest.piece_bytes)
     grown = msgspec.structs.replace(manifest, compressed_bucket_bytes=bucket, piece_bytes=piece)
-    return Forecast(grown, target.profile, target.workers, target.network.per_machine)
+    return Forecast(grown, target.profile, target.workers, target.network.per_host)
 
 
 def _sent_bytes(forecast: Forecast, target: Target) -> float:
     workers_share_links = 1 < target.hosts < forecast.schedule.workers
-    per_host = target.network.per_machine if workers_share_links else 1
+    per_host = target.network.per_host if workers_share_links else 1
     return target.profile.shards * host_mean_bytes(forecast.schedule, per_host).size

@@ -105,7 +105,7 @@ def test_missing_options_are_named(
         (["compile", "s.relax", "--target", "cuda", "--arch", ""], 1, "RX053"),
         *(
             (
-                [*command, *ON, "--network", "1Gbps, per_machine=3", "--workers", "16"],
+                [*command, *ON, "--network", "1Gbps, per_host=3", "--workers", "16"],
                 1,
                 "error[RX0442]: 16 workers don't fill hosts of 3",
             )
@@ -118,7 +118,7 @@ def test_missing_options_are_named(
             "2 replicas of the model: give --workers 16",
         ),
         (
-            ["predict", *ON, "--network", "1Gbps, per_machine=4", "--workers", "16", "--shards", "8"],
+            ["predict", *ON, "--network", "1Gbps, per_host=4", "--workers", "16", "--shards", "8"],
             1,
             "whole replicas",
         ),
@@ -273,6 +273,6 @@ def test_workers_counts_processes_also_with_shards(folder: Path, capsys: pytest.
         return " ".join(capsys.readouterr().out.split())
 
     predict = ["predict", *ON[:2], *TIME]
-    assert "2 hosts would" in (out := output(*predict, network="1Gbps, per_machine=8"))
+    assert "2 hosts would" in (out := output(*predict, network="1Gbps, per_host=8"))
     assert out == output(*predict, network="1Gbps")
-    assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_machine=8")
+    assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_host=8")

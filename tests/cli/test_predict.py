@@ -72,7 +72,7 @@ def test_ddp_or_one_host_alone_can_be_fastest(predict: Predict) -> None:
 
 
 def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(predict: Predict) -> None:
-    assert "~" not in predict("--network", "20Mbps, 1ms, per_machine=2", workers=8), "4 hosts are 4 workers"
+    assert "~" not in predict("--network", "20Mbps, 1ms, per_host=2", workers=8), "4 hosts are 4 workers"
     out = predict("--network", "20Mbps, 1ms", workers=7)
     rows = rows_of(out)
     assert [rows[name][2] for name in ("DDP", "late_signs")] == ["1.00", "~0.60 (0.54 to 0.67)"]
@@ -107,12 +107,12 @@ def test_a_script_and_a_model_get_the_same_report(
 def test_the_commands_have_the_options_of_the_prediction(
     predict: Predict, options: list[str], run_options: str
 ) -> None:
-    out = predict("--network", "5Mbps, per_machine=2", *options)
+    out = predict("--network", "5Mbps, per_host=2", *options)
     assert out.startswith("2 hosts would") and commands_of(out)[0] == f"relaxc run {run_options} -- COMMAND"
 
 
 def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
-    out = predict("--network", "5Mbps, per_machine=4")
+    out = predict("--network", "5Mbps, per_host=4")
     assert re.match(r"With `relaxc run`, one host reaches a given loss \S+ times as fast as with DDP", out)
     assert "one host alone" not in prose(out)
 
@@ -129,7 +129,7 @@ def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
         ("--network 1Gbps --hosts 2 --sample s -- true", "--sample applies only to --model"),
         ("--network 1Gbps --hosts 2 --computation 1 -- true", "--computation applies only to --model"),
         ("--network 1Gbps --hosts 2 --workers 2 -- true", "either --hosts or --workers"),
-        ("--network 1Gbps --hosts 2 --shards host --model m --computation 1", "per_machine=8"),
+        ("--network 1Gbps --hosts 2 --shards host --model m --computation 1", "per_host=8"),
     ],
 )
 def test_options_that_do_not_fit_together_are_refused(

@@ -8,7 +8,7 @@ from relaxc.predict.network import LinearCost, Network, all_reduce_cost
 
 
 def test_the_slowest_link_of_the_ring_counts() -> None:
-    hosts = Network(LinearCost(5.0, 10.0), per_machine=3, inner=LinearCost(0.0, 1.0))
+    hosts = Network(LinearCost(5.0, 10.0), per_host=3, inner=LinearCost(0.0, 1.0))
     assert all_reduce_cost(hosts, 3).at(300) == pytest.approx(4 / 3 * 300)
     assert all_reduce_cost(hosts, 6).at(300) == pytest.approx(20 * 5 + 10 / 6 * 10 * 300)
 

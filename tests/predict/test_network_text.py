@@ -27,11 +27,11 @@ def test_rates_and_times(text: str, fixed: float, each: float) -> None:
     network = parse_network(text)
     assert (network.link.fixed, 8 / network.rate) == pytest.approx((fixed, each))
     assert 1.05 * each < network.link.each < 1.1 * each, "TCP's headers take a part of the rate"
-    assert (network.per_machine, network.inner) == (1, None)
+    assert (network.per_host, network.inner) == (1, None)
 
 
 def test_hosts() -> None:
-    network = parse_network("10 Gbit/s, 50us, per_machine=4, inner=80Gbps")
+    network = parse_network("10 Gbit/s, 50us, per_host=4, inner=80Gbps")
     assert network.cost(within_host=True).each == pytest.approx(1e-10)
     assert network.cost(within_host=False) == network.link
     assert describe_network(network) == "10 Gbit/s, 50 us, 4 per host"
@@ -54,10 +54,10 @@ def test_hosts() -> None:
         ("fast", "neither a rate nor a time", "100Mbps"),
         ("", "neither a rate nor a time", "100Mbps"),
         ("50us", "no bandwidth", "100Mbps"),
-        ("1Gbps, 2Gbps", "bandwidth is given twice", "per_machine=4"),
-        ("1Gbps, per_machin=4", "a network has no `per_machin`", "did you mean `per_machine`?"),
-        ("1Gbps, per_machine=four", "not a number of workers", "per_machine=4"),
-        ("1Gbps, per_machine=0", "not a number of workers", "per_machine=4"),
+        ("1Gbps, 2Gbps", "bandwidth is given twice", "per_host=4"),
+        ("1Gbps, per_hos=4", "a network has no `per_hos`", "did you mean `per_host`?"),
+        ("1Gbps, per_host=four", "not a number of workers", "per_host=4"),
+        ("1Gbps, per_host=0", "not a number of workers", "per_host=4"),
         ("bandwidth=5us", "`bandwidth=5us` has the wrong unit", "100Mbps"),
         ("1Gbps, latency=5Gbps", "wrong unit", "50us"),
         ("1Gbps, loss=5us", "wrong unit", "0.02%"),

@@ -97,11 +97,11 @@ def test_the_prediction_names_the_plan_that_the_autotuner_keeps(monkeypatch: pyt
     parameters = gpt2_parameters(2, 128, 4096, 128)
     links = product(("1Mbps", "10Mbps", "30Mbps", "100Mbps", "300Mbps", "3Gbps"), ("100us", "25ms"))
     layouts = [  # the device, the replicas, the shards of a replica, and the rest of the network
-        ("cuda", 2, 1, "per_machine=1"),
-        ("cuda", 8, 1, "per_machine=4"),
-        ("cuda", 4, 2, "per_machine=1"),
+        ("cuda", 2, 1, "per_host=1"),
+        ("cuda", 8, 1, "per_host=4"),
+        ("cuda", 4, 2, "per_host=1"),
         ("cuda", 3, 1, "offload=100Gbps"),
-        ("cpu", 4, 1, "per_machine=1"),
+        ("cpu", 4, 1, "per_host=1"),
     ]
     picked = set()
     for (rate, delay), seconds, (device, workers, shards, rest) in product(links, (0.02, 0.5), layouts):
@@ -145,14 +145,12 @@ def test_one_host_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch)
     assert rank(target("10Mbps")).alone_is_faster
     assert not rank(target("10Gbps")).alone_is_faster
-    assert not rank(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one host"
+    assert not rank(target("10Mbps, per_host=4")).alone_is_faster, "there is only one host"
 
 
 def test_more_workers_than_were_measured_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     def predicted(spec: str, workers: int, per_host: int = 1) -> Efficiency:
-        return predict_plan(
-            spec, manifest_of(spec), target(f"1Gbps, per_machine={per_host}", workers=workers)
-        ).efficiency
+        return predict_plan(spec, manifest_of(spec), target(f"1Gbps, per_host={per_host}", workers=workers)).efficiency
 
     invent(monkeypatch, local_sgd=(0.5, 0.8, 1.0))
     found = [str(predicted("local_sgd", workers)) for workers in (2, 4, 7)]
@@ -186,7 +184,7 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
     parameters = gpt2_parameters(12, 96, 50257 // 8, 1024 // 8)
     profile = estimated_profile(parameters, median(row["no exchange"]))
     network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
-    scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
+    scaled = Target(profile, replace(network, per_host=row["per_host"]), row["hosts"] * row["per_host"])
     for name in ("DDP", "four_bits", "late_updates"):
         manifest = manifest_of(name.replace("DDP", "allreduce"))
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
@@ -214,9 +212,7 @@ assert "torch" not in sys.modules
 def test_the_processes_of_a_host_divide_the_kernels_and_the_memory() -> None:
     """The link is so fast that a step waits only for the kernels."""
     alone, shared = (
-        predict_plan(
-            "four_bits", manifest_of("four_bits"), target(f"4000Gbps, 1us, per_machine={size}", 0.001, 2 * size)
-        )
+        predict_plan("four_bits", manifest_of("four_bits"), target(f"4000Gbps, 1us, per_host={size}", 0.001, 2 * size))
         for size in (1, 8)
     )
     assert shared.step < alone.step / 2 and shared.memory < alone.memory / 3 and shared.bytes == alone.bytes

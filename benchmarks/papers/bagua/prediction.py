@@ -27,6 +27,6 @@ def as_measured(model: str, network: Network) -> dict[str, Row]:
 
 def _predict(profile: Profile, network: Network, hosts: int, per_host: int) -> dict[str, Row]:
     """Return for each algorithm the time of a step, and the bytes that leave a host by the plan's schedule."""
-    target = Target(profile, replace(parse_network(network.link), per_machine=per_host), hosts * per_host)
+    target = Target(profile, replace(parse_network(network.link), per_host=per_host), hosts * per_host)
     plans = (predict_plan(name, manifest_of(name), target) for name in settings.PREDICTED)
     return {plan.spec: {"milliseconds": round(1000 * plan.step), "bytes": round(plan.bytes)} for plan in plans}

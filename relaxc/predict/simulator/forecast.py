@@ -150,17 +150,17 @@ class Simulation(NamedTuple):
 
 
 class Forecast:
-    """Predicts one plan on one model, for networks with `per_machine` workers on each host.
+    """Predicts one plan on one model, for networks with `per_host` workers on each host.
 
     If the plan has `phase` blocks, only the last block is predicted. A method without a `processor` runs the kernels
     on the profile's device. Raises ModelError (RX0401) if no statement governs a parameter.
     """
 
-    def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_machine: int = 1) -> None:
+    def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_host: int = 1) -> None:
         manifest = msgspec.structs.replace(manifest, trace=trace_of(profile))
         self.manifest = manifest
         self._profile = profile
-        hosts = planned_workers(manifest, workers, per_machine, profile.shards)
+        hosts = planned_workers(manifest, workers, per_host, profile.shards)
         count = hosts.count
         self._hosts_are_workers = count < workers
         self._slices = hosts.smallest if manifest.only_compresses_gradients else 1
@@ -186,7 +186,7 @@ class Forecast:
         processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._slices))
         if self._hosts_are_workers:
             profile = _with_host_mean(profile, network)
-            network = replace(network, per_machine=1)
+            network = replace(network, per_host=1)
         simulator = Simulator(processor.cores)
         costs = KernelCosts(processor, network.offload)
         links = Links(simulator, network, self.schedule.workers, processor.message)
@@ -211,7 +211,7 @@ def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) 
 def _with_host_mean(profile: Profile, network: Network) -> Profile:
     """Return the profile with the mean of the gradients within a host, which takes no time if `inner` is unknown."""
     each = 0.0 if network.inner is None else network.inner.each
-    seconds = each * ddp_bytes(parameters_of(profile), network.per_machine)
+    seconds = each * ddp_bytes(parameters_of(profile), network.per_host)
     if seconds <= profile.backward:  # it overlaps with the backward pass
         return profile
     late = seconds - profile.backward

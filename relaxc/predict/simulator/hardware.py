@@ -235,7 +235,7 @@ class Links:
         self._workers = workers
         self._message = message
         rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
-        self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
+        self.window = window_bytes(rate, network.cost(workers <= network.per_host).fixed)
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
         """When the messages with a tag were sent. The key is True within the host, and False between hosts."""
@@ -248,7 +248,7 @@ class Links:
     def shared(self, exchange: ExchangePlan | None) -> SharedLinks:
         """How the messages of an exchange share the link of the host. None stands for messages to all workers."""
         if id(exchange) not in self._shared:
-            self._shared[id(exchange)] = shared_links(exchange, self._workers, self.network.per_machine)
+            self._shared[id(exchange)] = shared_links(exchange, self._workers, self.network.per_host)
         return self._shared[id(exchange)]
 
     def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
@@ -442,8 +442,8 @@ class _Execution:
 
     def _actions(self, index: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
         shared = self._links.shared(queued.exchange)
-        per_machine = self._links.network.per_machine
-        for (kind, tag, within_host), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
+        per_host = self._links.network.per_host
+        for (kind, tag, within_host), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_host)):
             if kind in (ActionKind.RUN, ActionKind.CHECK):
                 yield from self._kernels(queued, alike)
             elif kind in (ActionKind.SEND, ActionKind.RECEIVE):

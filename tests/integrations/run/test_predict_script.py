@@ -203,7 +203,7 @@ def test_a_script_that_a_run_would_not_speed_up_gets_no_figures(habits: str, rea
 
 @pytest.mark.slow
 def test_the_options_describe_larger_machines() -> None:
-    output = predict(*forked_python(), SCRIPT, options=("--network", "1Mbps, per_machine=8", "--hosts", "3"))
+    output = predict(*forked_python(), SCRIPT, options=("--network", "1Mbps, per_host=8", "--hosts", "3"))
     assert "3 hosts would" in output and "1 Mbit/s, 50 us, 8 per host" in output
 
 

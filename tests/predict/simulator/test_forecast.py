@@ -26,7 +26,7 @@ EACH = 1e-7
 def predict(
     manifest: Manifest, profile: Profile, network: Network, workers: int, processor: Processor = FREE, cores: int = 2
 ) -> Timeline:
-    return Forecast(manifest, profile, workers, network.per_machine).over(network, replace(processor, cores=cores))
+    return Forecast(manifest, profile, workers, network.per_host).over(network, replace(processor, cores=cores))
 
 
 def near(seconds: float) -> object:
@@ -156,7 +156,7 @@ def test_an_all_reduce_is_divided_into_bytes_and_latency(round_trip: float) -> N
 
 def test_the_wait_for_a_slower_incoming_link_is_in_the_timeline() -> None:
     """In some rounds rank 0 sends within its host, and receives from another host."""
-    network = replace(network_with(1e-6, 0.1), per_machine=2, inner=LinearCost(0.0, 0.0))
+    network = replace(network_with(1e-6, 0.1), per_host=2, inner=LinearCost(0.0, 0.0))
     found = predict(manifest_of("sgp"), profile_of([MILLION]), network, 8)
     assert busy([replace(span, lane="any") for span in found.spans], "any") == near(found.length)
 
@@ -209,7 +209,7 @@ def test_each_message_has_a_latency() -> None:
 def test_workers_of_a_host_share_its_link() -> None:
     mix = manifest_of("algorithm m() { weight = mix(weight, ring) step } relax with m")
     apart = predict(mix, profile_of([MILLION], 0.0, 0.0), network_with(EACH), 8)
-    network = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
+    network = replace(network_with(EACH), per_host=4, inner=LinearCost(0.0, 0.0))
     together = predict(mix, profile_of([MILLION], 0.0, 0.0), network, 8)
     assert apart.iteration == near(0.8)
     assert together.iteration == near(0.4)  # the two hosts are the workers, and each has one neighbour
@@ -217,13 +217,13 @@ def test_workers_of_a_host_share_its_link() -> None:
 
 def test_the_mean_within_a_host_takes_time_on_a_slow_inner_link() -> None:
     manifest, profile = manifest_of("relax gradients { compress = bf16 }"), profile_of([MILLION], 0.0, 0.0)
-    network = replace(network_with(0.0), per_machine=2, inner=LinearCost(0.0, EACH))
+    network = replace(network_with(0.0), per_host=2, inner=LinearCost(0.0, EACH))
     assert predict(manifest, profile, network, 4).iteration == near(0.4)
 
 
 def test_a_host_of_the_network_is_one_worker() -> None:
     """Two hosts with four workers each. The sum of a host is sent once, as if the host were one worker."""
-    hosts = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
+    hosts = replace(network_with(EACH), per_host=4, inner=LinearCost(0.0, 0.0))
     manifest = manifest_of("relax gradients { compress = bf16, route = all }")
     # half of the encoded tensor goes to the other host and comes back
     iteration = predict(manifest, profile_of([MILLION], 0.0, 0.0), hosts, 8).iteration

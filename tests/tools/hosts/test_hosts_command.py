@@ -97,7 +97,7 @@ def test_ctrl_c_ends_the_command_on_all_hosts() -> None:
     [
         ("25ms", "it has no bandwidth"),
         ("200Mbps, 90%", "`90%`: not between 0 and 50 %"),
-        ("200Mbps, per_machine=4", "--network takes no per_machine here"),
+        ("200Mbps, per_host=4", "--network takes no per_host here"),
     ],
 )
 def test_a_wrong_network_is_explained(network: str, message: str) -> None:
