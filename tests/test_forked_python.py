@@ -1,4 +1,4 @@
-"""The stand-in of tests/support/forked_python/ behaves like a new Python."""
+"""The client of tests/support/forked_python/ behaves like a new Python."""
 
 from __future__ import annotations
 

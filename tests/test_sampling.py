@@ -1,4 +1,4 @@
-"""`make test-all` runs a seeded sample of each large product of cases (tests/support/sampling.py)."""
+"""`make test-all` runs a seeded sample of the cases of each parametrized test (tests/support/sampling.py)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from sampling import MOST_FURTHER_CASES
+from sampling import MAX_EXTRA_CASES
 from waiting import HANG
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,19 @@ def test_exempt(case):
 
 def run_sample(folder: Path, *options: str) -> tuple[set[tuple[str, str]], str]:
     """Return the function and the case of each test that has run, and the printed seed."""
-    command = [sys.executable, "-m", "pytest", "-p", "sampling", "-p", "xdist", "-v", "--all", "--sample", *options]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "sampling",
+        "-p",
+        "xdist",
+        "-v",
+        "--all",
+        "--sample-cases",
+        *options,
+    ]
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG, check=True
@@ -53,7 +65,7 @@ def test_the_sample_has_all_fast_cases_and_the_printed_seed_repeats_it(tmp_path:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_suite.py").write_text(SUITE)
     cases, seed = run_sample(tmp_path, "-n2")
-    assert Counter(function for function, _ in cases) == {"large": 10 + MOST_FURTHER_CASES, "exempt": 100}
+    assert Counter(function for function, _ in cases) == {"large": 10 + MAX_EXTRA_CASES, "exempt": 100}
     assert {("large", str(case)) for case in range(10)} <= cases
     assert run_sample(tmp_path, seed) == (cases, seed)
     assert run_sample(tmp_path, "--seed=1")[0] != run_sample(tmp_path, "--seed=2")[0]

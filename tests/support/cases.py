@@ -1,7 +1,6 @@
-"""Choice of test cases: `make test` runs a part of each large product of parameters, and --all runs all of it.
+"""Selects test cases. `make test` runs a subset that cycles through each parameter's values, and --all runs all cases.
 
-In the part, the values of a parameter take turns, so that each of them is still tested with many of the others.
-Only `round_robin` gives the same part under --all. sampling.py draws the sample that `make test-all` runs.
+sampling.py draws the sample of all cases that `make test-all` runs.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ def some_of(cases: Iterable[T], *chosen: T) -> list[T]:
 
 
 def examples(count: int) -> int:
-    """How many examples hypothesis draws: a fifth of `count`, or `count` when all cases run."""
+    """Return the number of Hypothesis examples: `count` with --all, and otherwise a fifth of it, but at least 10."""
     return count if all_cases() else max(10, count // 5)
 
 

@@ -2,8 +2,8 @@
 
 The file's first line is a hash of the settings and of the *code*: all files but the test files and the pages. Each
 further line is a test that has passed with this code, and a hash of its own file and of the pages that this file reads.
-So the repair of a test repeats only its file, an edit of a page repeats only its readers, and any other change repeats
-all tests. This needs the rule that no test file imports another one.
+So editing a test file reruns that file, editing a page reruns the tests that read it, and any other change reruns all
+tests. This needs the rule that no test file imports another one.
 
 pytest's own `--stepwise` stops at the first failure, doesn't work with xdist, and saves nothing if it is killed.
 """

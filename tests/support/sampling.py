@@ -1,6 +1,6 @@
-"""A plugin of pytest that thins out the large products of parameters: `--all --sample` runs a seeded sample of each.
+"""A plugin of pytest that runs a seeded sample of each parametrized test: `--all --sample-cases`.
 
-Each function keeps the cases of `make test`, and at most MOST_FURTHER_CASES further ones. A function with the marker
+Each function keeps the cases of `make test`, and at most MAX_EXTRA_CASES others. A function with the marker
 `every_case` keeps all its cases.
 """
 
@@ -15,22 +15,26 @@ from dataclasses import astuple, dataclass
 import pytest
 from resume import read_hashes
 
-MOST_FURTHER_CASES = 4
+MAX_EXTRA_CASES = 4
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", action="store_true", help="with --all: run only a sample of each function's cases")
-    parser.addoption("--seed", help="the seed of --sample; by default it changes with the code, but not with the pages")
+    parser.addoption(
+        "--sample-cases", action="store_true", help="with --all: run only a sample of each function's cases"
+    )
+    parser.addoption(
+        "--seed", help="the seed of --sample-cases; by default it changes with the code, but not with the pages"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if not config.getoption("--sample"):
+    if not config.getoption("--sample-cases"):
         return
     if hasattr(config, "workerinput"):  # a process of xdist
-        config.pluginmanager.register(Sample(*config.workerinput["sample"]))
+        config.pluginmanager.register(CaseSampler(*config.workerinput["sample"]))
     else:
         config.pluginmanager.register(
-            Sample(config.getoption("--seed") or read_hashes(config).code[:8], fast_tests(config))
+            CaseSampler(config.getoption("--seed") or read_hashes(config).code[:8], fast_tests(config))
         )
 
 
@@ -46,7 +50,7 @@ def fast_tests(config: pytest.Config) -> list[str]:
 
 
 @dataclass(eq=False)
-class Sample:
+class CaseSampler:
     """Selects the cases, and prints the seed."""
 
     seed: str
@@ -58,14 +62,14 @@ class Sample:
 
     @pytest.hookimpl(tryfirst=True)  # The sample must not depend on the tests that -k or --resume leave out.
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        fast, further_cases = set(self.fast_tests), defaultdict(list)
+        fast, extra_cases = set(self.fast_tests), defaultdict(list)
         for item in items:
             if item.nodeid not in fast and not item.get_closest_marker("every_case"):
-                further_cases[item.nodeid.partition("[")[0]].append(item)
+                extra_cases[item.nodeid.partition("[")[0]].append(item)
         left_out = set()
-        for function, cases in further_cases.items():
+        for function, cases in extra_cases.items():
             random.Random(f"{self.seed} {function}").shuffle(cases)
-            left_out.update(cases[MOST_FURTHER_CASES:])
+            left_out.update(cases[MAX_EXTRA_CASES:])
         items[:] = [item for item in items if item not in left_out]
 
     def pytest_report_header(self) -> str:

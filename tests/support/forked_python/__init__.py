@@ -1,17 +1,15 @@
-"""A stand-in for `python` that starts in milliseconds, since it forks a process that has already imported torch.
+"""A replacement for `python` that starts in milliseconds, since it forks a process that has already imported torch.
 
     relaxc run -- FORKED_PYTHON train.py
 
-The fork gets the stand-in's arguments, environment, folder, network namespace, standard streams and signals, and the
-stand-in ends with the fork's exit status. So a test gives the same commands as a user. torchrun also starts its
-workers with the stand-in.
+The command is a small *client* of a fork server. The fork gets the client's arguments, environment, folder, network
+namespace, standard streams and signals, and the client ends with the fork's exit status. So a test runs the same
+commands as a user. If the client runs torchrun, the workers are forked too.
 
-The fork is not a descendant of the stand-in, and it shares its imports and its seed of `hash()` with other forks. A
-test of process trees, of imports or of a launcher therefore uses `sys.executable`.
+The fork is not a descendant of the client, and it shares its imports and its seed of `hash()` with other forks. A test
+of process trees, of imports or of a launcher therefore uses `sys.executable`.
 
-- client.py is the stand-in.
-- dispatcher.py runs in pytest's main process. It starts a fork server for each set of imports, when it is first needed.
-- server.py is the fork server.
+dispatcher.py runs in pytest's main process. It starts a fork server for each set of imports, when it is first needed.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ import sys
 from pathlib import Path
 
 FOLDER = "TEST_FORKED_PYTHON"
-"""The variable with the folder that has the dispatcher's socket, and the stand-ins `python` and `torchrun`."""
+"""The variable with the folder that has the dispatcher's socket, and the commands `python` and `torchrun`."""
 TORCH_MODULES = (
     "torch._dynamo",  # for torch.optim
     "torch.distributed.checkpoint",
@@ -33,7 +31,7 @@ TORCH_MODULES = (
 
 
 def forked_python(*imports: str) -> list[str]:
-    """Return the command of the stand-in. Its process has already imported torch and the modules `imports`."""
+    """Return the command of the client. Its fork has already imported torch and the modules `imports`."""
     if "TEST_GPU" in os.environ:  # A fork can't use CUDA if an import has initialized it.
         return [sys.executable]
     further = [module for module in imports if module not in TORCH_MODULES]
@@ -41,5 +39,5 @@ def forked_python(*imports: str) -> list[str]:
 
 
 def search_path() -> str:
-    """Return a value for PATH with which a shell finds the stand-ins, and then the commands of this environment."""
+    """Return a value for PATH with which a shell finds the forked `python` and `torchrun`, and `relaxc`."""
     return os.pathsep.join([os.environ[FOLDER], str(Path(sys.executable).parent), os.environ["PATH"]])

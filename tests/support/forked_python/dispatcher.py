@@ -1,4 +1,4 @@
-"""A plugin of pytest that creates the stand-ins, and hands each of their connections to a suitable fork server."""
+"""A plugin of pytest that writes the commands `python` and `torchrun`, and hands each client to a suitable fork server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from forked_python import FOLDER
 from relaxc.base.run_environment import PREDICT
 from relaxc.cli.run import STARTUP
 
-MOST_SERVERS = 8
+MAX_SERVERS = 8
 """Each server takes up to half a gigabyte, so the least recently used one ends when there are more."""
 
 
@@ -66,7 +66,7 @@ class Dispatcher:
         key = (is_patched, PREDICT in environment, *imports)
         server = self._servers.pop(key, None) or self._start_server(imports, environment)
         self._servers[key] = server
-        if len(self._servers) > MOST_SERVERS:
+        if len(self._servers) > MAX_SERVERS:
             self._servers.pop(next(iter(self._servers))).close()
         socket.send_fds(server, [b"."], [client.fileno()])
 

@@ -33,8 +33,8 @@ def preload(modules: list[str]) -> None:
     gc.freeze()  # A collection in a fork would copy the pages of all these objects.
 
 
-def next_client() -> Connection:
-    """Return the connection of each client in a new fork. The server itself exits when the dispatcher has ended."""
+def fork_for_each_client() -> Connection:
+    """Fork for each client, and return its connection in the child. The parent exits when the dispatcher has ended."""
     with socket.socket(fileno=os.dup(0)) as dispatcher:
         while descriptors := socket.recv_fds(dispatcher, 1, 1)[1]:
             client = Connection(descriptors[0])
@@ -125,7 +125,7 @@ def run_as_main(code: object, **names: str) -> None:
 
 def main() -> None:
     preload(sys.argv[1:])
-    client = next_client()
+    client = fork_for_each_client()
     pid, arguments, environment = client.recv()
     with socket.socket(fileno=os.dup(client.fileno())) as channel:
         streams = socket.recv_fds(channel, 1, 3)[1]
