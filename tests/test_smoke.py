@@ -10,7 +10,7 @@ import pytest
 from folders import DDP_SCRIPTS
 from waiting import HANG
 
-pytestmark = pytest.mark.optimized  # The kernels are compiled as for users.
+pytestmark = [pytest.mark.slow, pytest.mark.optimized]  # All processes start anew, and compile as they do for users.
 
 SPEC = "compress=8bit, topology=ring, delay=2"
 SCRIPT = """

@@ -49,6 +49,7 @@ def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str, cache: Pat
     assert compiled == {kernel.symbol for kernel in kernels if kernel.dtype == "bf16"}
 
 
+@pytest.mark.slow
 def test_a_plan_in_the_cache_is_ready_at_once_without_a_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
     first = PlanBuild("bf16", CPU, ["f32"])
     until(lambda: first.is_ready or first.error)

@@ -177,6 +177,7 @@ def with_unfrozen_layer(rank: int, workers: int) -> None:
     assert_equal_on_all_ranks(module.parameters())
 
 
+@pytest.mark.slow
 def test_a_sharded_run_autotunes_anew_when_the_script_unfreezes_a_layer(pool: Pool) -> None:
     pool.run(with_unfrozen_layer, 2)
 

@@ -84,6 +84,7 @@ def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
     assert weights[0] == weights[1]
 
 
+@pytest.mark.slow
 def test_a_plan_starts_after_the_exact_steps() -> None:
     def losses(steps: int) -> set[float | None]:
         return {train(Run(replace(POLICY, steps=steps), spec)).loss for spec in ("allreduce", "local_sgd")}
@@ -207,6 +208,7 @@ def test_the_command_trains_nothing_beyond_the_saved_runs_unless_a_spec_is_named
         main()
 
 
+@pytest.mark.slow
 def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path) -> None:
     saved, tasks = SavedRuns(tmp_path / "results.jsonl"), [POLICY, TASKS["masked"]]
     for task, spec in ((tasks[0], "four_bits"), (tasks[1], "four_bits"), (tasks[0], "late_updates")):

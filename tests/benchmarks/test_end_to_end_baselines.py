@@ -91,6 +91,7 @@ def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Se
     assert study.step_time(NETWORK, setting) == pytest.approx(seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("six_seconds")
 @pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
 def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:

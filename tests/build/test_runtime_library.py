@@ -105,6 +105,7 @@ def test_the_digest_covers_only_included_headers(sources: Path) -> None:
     assert len({before, included, runtime_library.Sources.read().digest}) == 3
 
 
+@pytest.mark.slow
 def test_only_changed_folders_are_compiled_again(sources: Path, root: Path) -> None:
     (sources / "other").mkdir()
     (sources / "other" / "unchanged.cpp").write_text("int unchanged() { return 1; }\n")

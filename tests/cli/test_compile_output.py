@@ -54,6 +54,7 @@ def test_the_kernels_the_bytes_the_transport_and_the_embedding_are_named(
     assert is_plan(folder) and "bucket" not in out
 
 
+@pytest.mark.slow
 def test_with_a_model_the_buckets_follow_its_graph(capsys: pytest.CaptureFixture[str]) -> None:
     Path("reversed_model.py").write_text(MODEL)
     assert status(["compile", "four_bits", "--model", "reversed_model:Reversed", "--sample", "i64[4]"]) == 0

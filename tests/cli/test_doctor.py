@@ -15,6 +15,7 @@ def by_name() -> dict[str, Finding]:
     return {finding.name: finding for finding in examine()}
 
 
+@pytest.mark.slow
 def test_this_machine(own_cache: Path) -> None:
     found = by_name()
     for name in ("python", "relaxc", "torch", "torch.distributed", "cache", "lark", "jinja2"):

@@ -104,6 +104,7 @@ def test_the_ratio_and_the_advice_agree_with_predict(explain: Explain, capsys: p
     assert iteration == pytest.approx(0.9 * to_loss, abs=0.006)
 
 
+@pytest.mark.slow
 def test_the_command_of_the_advice_is_valid(explain: Explain) -> None:
     (command,) = explain("allreduce", SLOW).texts("next", "pre")
     assert shlex.split(command)[:5] == ["relaxc", "run", "--spec", "late_updates", "--"]

@@ -255,6 +255,7 @@ def test_version() -> None:
     assert relaxc("--version").stdout == f"relaxc {__version__}\n".encode()
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_no_traceback() -> None:
     done = subprocess.run(
         f"{sys.executable} -m relaxc format {' '.join([str(resources.folder('specs') / 'fp16.relax')] * 2000)} | head -c 10",

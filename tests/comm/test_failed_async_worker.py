@@ -29,6 +29,7 @@ def check_that_the_others_go_on(processes: WorkerProcesses, left: list[Worker], 
     assert not any(worker.aborted() for worker in left)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spec", ["swarm", *(pytest.param(spec, marks=pytest.mark.slow) for spec in ("pairs", "ring weights"))]
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from cases import one_in
 
 import relaxc
 from relaxc.comm.transport import Vote, check_transport, choose_transport
@@ -44,15 +45,18 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
 
 @pytest.mark.parametrize(
     ("spec", "reason"),
-    [
-        ("four_bits", ""),
-        ("relax gradients { delay = 1 }", ""),
-        ("dpsgd", ""),
-        ("swarm", "the plan has asynchronous exchanges"),
-        ("moniqua", "the codec has a guard"),
-        ("powersgd", ""),
-        ("low_rank", ""),
-    ],
+    one_in(
+        2,
+        [
+            ("four_bits", ""),
+            ("relax gradients { delay = 1 }", ""),
+            ("dpsgd", ""),
+            ("swarm", "the plan has asynchronous exchanges"),
+            ("moniqua", "the codec has a guard"),
+            ("powersgd", ""),
+            ("low_rank", ""),
+        ],
+    ),
 )
 def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, reason: str) -> None:
     assert nccl_unsupported_reason(relaxc.compile(spec).manifest) == reason

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cases import one_in
 from folders import ROOT
 
 from docs.generate import family_figures, figures, library, pages, watched_run
@@ -54,7 +55,7 @@ def test_known_algorithms_are_in_their_families(family: Family, names: set[str])
     assert names <= {entry.name for entry in library.entries() if entry.family is family}
 
 
-@pytest.mark.parametrize("family", Family)
+@pytest.mark.parametrize("family", one_in(3, Family))
 def test_the_figure_of_a_family_shows_the_spec_above_it(family: Family) -> None:
     example = EXAMPLES[family]
     section = FAMILIES_PAGE.split(f"\n## {family.value}\n")[1].split("\n## ")[0]

@@ -74,6 +74,7 @@ def started(command: Sequence[str]) -> Iterator[Job]:
         job.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "command", "name", "to_group"),
     [

@@ -22,7 +22,7 @@ from relaxc.plan.scalar_expressions import evaluate as number
 DTYPES = ("f32", "f16", "bf16", "f64")
 LENGTHS = (513, 0, 1, 511, 512, 1511, 4099)
 KINDS = ("normal", "nan", "inf", "zeros", "huge", "normal", "normal")
-GRID = one_in(5, [(case, dtype) for case in CASES for dtype in DTYPES])
+GRID = one_in(9, [(case, dtype) for case in CASES for dtype in DTYPES])
 
 
 @pytest.fixture(scope="session")

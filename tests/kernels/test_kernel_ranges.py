@@ -101,6 +101,7 @@ def _copy(segment: Segment, name: str) -> Array:
     return array.copy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(CASES)))
 def test_all_blocks_at_once_equal_parts_of_them(number: int, library: Any) -> None:
     codec, kernel, dtype = CASES[number]

@@ -9,6 +9,7 @@ import pytest
 from relaxc.plan import enums
 
 
+@pytest.mark.slow
 def test_mypy_rejects_the_comparison_of_a_kind_with_a_string(tmp_path: Path) -> None:
     """`make check` then finds such a comparison anywhere in the package."""
     mypy = pytest.importorskip("mypy.api")

@@ -84,7 +84,7 @@ def same_bits(rank: int, workers: int, spec: str) -> None:
         loops.same(train(rank, spec, True), train(rank, spec, False))
 
 
-@pytest.mark.parametrize("spec", one_in(18, SPECS))
+@pytest.mark.parametrize("spec", one_in(30, SPECS))
 def test_memory_on_demand_changes_no_bit(pool: Pool, spec: str) -> None:
     pool.run(same_bits, 3, spec)
 

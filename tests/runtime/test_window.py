@@ -56,6 +56,7 @@ def test_buckets_pieces_and_the_window_change_no_bit(pool: Pool, spec: str) -> N
         assert pool.run(train, 4, spec, SMALL, latency) == weights
 
 
+@pytest.mark.slow
 def test_the_bits_of_uncompressed_vectors_do_not_depend_on_the_size_of_their_bucket(pool: Pool) -> None:
     """The vectors have 1.2 MB together. They are in one bucket, or each in its own."""
     shapes = {"a": (150_000,), "b": (150_000,), "matrix": (4, 4)}

@@ -79,7 +79,7 @@ def remaining_loss(line: str, iterations: int) -> float:
     return last / first
 
 
-@pytest.mark.parametrize("line", one_in(7, LINES))
+@pytest.mark.parametrize("line", one_in(13, LINES))
 def test_a_line_compiles_and_trains(line: str) -> None:
     checked = compiled(line)
     (use,) = checked.spec.uses
@@ -148,6 +148,7 @@ def bare_lines() -> Iterator[str]:
     return (", ".join(filter(None, clauses)) for clauses in chain(*combinations))
 
 
+@pytest.mark.slow
 def test_a_refusal_of_bare_clauses_offers_only_lines_that_compile() -> None:
     for line in list(bare_lines())[:: short_or_full(47, 5)]:
         for error in errors_of(line):

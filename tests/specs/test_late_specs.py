@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import pytest
 import torch
-from cases import one_in
 from pool import Pool
 
 import relaxc
@@ -119,6 +118,7 @@ def steps_of_rows(rank: int, workers: int, spike: float) -> list[float]:
     return ((before - model.weight).view(128, 2, 16).mean((0, 2)) / (40 * RATE)).tolist()
 
 
+@pytest.mark.slow
 def test_rows_whose_second_moment_rounds_to_0_take_no_huge_steps(pool: Pool) -> None:
     large, small = pool.run(steps_of_rows, 2, 1)[0]
     assert large == pytest.approx(2**0.5, rel=0.05) and large <= small < 1.5 * large
@@ -153,7 +153,8 @@ def language_model_bytes(rank: int, workers: int, spec: str, kind: type, max_nor
     return relaxed.stats()["bytes_sent"] - relaxed.stats()["control_bytes"]
 
 
-@pytest.mark.parametrize("spec", one_in(2, ["late_updates", "late_signs"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["late_updates", "late_signs"])
 def test_clipping_costs_no_bytes(pool: Pool, spec: str) -> None:
     clipped, unclipped = (pool.run(language_model_bytes, 2, spec, torch.optim.AdamW, norm) for norm in (0.01, 1e9))
     assert clipped == unclipped

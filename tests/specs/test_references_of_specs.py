@@ -81,7 +81,7 @@ def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int)
 @pytest.mark.parametrize(
     ("name", "workers"),
     [
-        *pairs(some_of(COMMON, "allreduce", "two_bits", "delayed_sgd", "late_updates", "diloco", "choco"), (4, 2)),
+        *pairs(some_of(COMMON, "two_bits", "delayed_sgd", "late_updates", "diloco", "choco"), (2, 4)),
         *pairs(some_of(sorted({*SYNCHRONOUS} - {*COMMON})), (4,)),
         *pairs(some_of(sorted(FIVE), "dpsgd"), (5,)),
     ],

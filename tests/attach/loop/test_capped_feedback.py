@@ -90,6 +90,7 @@ def small_loss(rank: int, _workers: int, spec: str) -> float:
     return (module(x, 0) - x[:, :4]).square().mean().item()
 
 
+@pytest.mark.slow
 @PLANS
 def test_a_small_loss_learns_beside_a_large_one(pool: Pool, spec: str, workers: int) -> None:
     assert pool.run(small_loss, workers, spec)[0] < 1.5 * pool.run(small_loss, workers, DDP)[0]

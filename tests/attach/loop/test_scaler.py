@@ -50,7 +50,7 @@ def overflow(rank: int, workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize("workers", one_in(2, [2, 3]))
-@pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.parametrize("spec", one_in(2, SPECS))
 def test_inf_on_one_worker_skips_the_step_on_all(pool: Pool, spec: str, workers: int) -> None:
     pool.run(overflow, workers, spec)
 
@@ -180,7 +180,7 @@ def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str,
     assert scaler.get_scale() >= 16 and all(weight.isfinite().all() for weight in loops.weights(model))
 
 
-@pytest.mark.parametrize(("where", "value"), [("loss", torch.inf), ("head", torch.inf), ("head", torch.nan)])
+@pytest.mark.parametrize(("where", "value"), one_in(2, [("loss", torch.inf), ("head", torch.inf), ("head", torch.nan)]))
 @pytest.mark.parametrize(
     "spec",
     one_in(

@@ -91,7 +91,7 @@ def test_value_and_mass_are_applied_together() -> None:
     assert sorted(k.shape for k in body.saved_values if k.after >= 0) == ["parameter_scalar", "tensor"]
 
 
-@pytest.mark.parametrize("spec", ["sgp", "osgp { late = 3 }", "osgp { topology = exponential }"])
+@pytest.mark.parametrize("spec", one_in(2, ["sgp", "osgp { late = 3 }", "osgp { topology = exponential }"]))
 @pytest.mark.parametrize(("workers", "dtype"), one_in(2, [(1, "f64"), (2, "bf16"), (5, "f32")]))
 def test_paths_compute_what_the_interpreter_computes(spec: str, workers: int, dtype: str) -> None:
     check_agreement(program(f"relax with {spec}"), workers, 3, dtype)

@@ -51,7 +51,7 @@ def test_the_variables_of_the_library_are_not_named(name: str) -> None:
             assert names_in(message).isdisjoint(variables(algorithm.body)), message
 
 
-@pytest.mark.parametrize("quantity", ["gradients", "updates", "weights"])
+@pytest.mark.parametrize("quantity", one_in(3, ["gradients", "updates", "weights"]))
 def test_a_statement_is_described_by_its_clauses(quantity: str) -> None:
     further = ("topology = shift_one", "every = geometric(2)", "every = staggered(2)")
     for codec, delay, clause in product(("1bit", "minmax(1)"), ("0", "3", "async"), further):

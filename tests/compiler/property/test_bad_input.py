@@ -43,6 +43,7 @@ def test_random_pieces(text: str) -> None:
     survives(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

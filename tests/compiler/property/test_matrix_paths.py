@@ -111,6 +111,7 @@ class Writer:
         return f"algorithm a {{\n{states}\nwhole += grad\n{before}\nstep\n{after}\n}}\nrelax with a"
 
 
+@pytest.mark.slow
 def test_the_paths_of_random_programs() -> None:
     count, refused = short_or_full(25, 400), 0
     for seed in range(count):

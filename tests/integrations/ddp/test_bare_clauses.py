@@ -48,6 +48,7 @@ def train(rank: int, workers: int, path: str) -> tuple[float, float, float]:
     return before, own, common
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", some_of(MIXES, RING))
 def test_a_file_of_bare_clauses_trains(line: str, pool: Pool, tmp_path: Path) -> None:
     path = tmp_path / "line.relax"

@@ -20,7 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from autotuning import FAST_LINK, SLOW_LINK
-from cases import all_cases, round_robin
+from cases import all_cases, pairs, round_robin
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
@@ -97,7 +97,7 @@ HARD_PAIRS = [
     ("gradient_as_bucket_view", "static_graph"),
     ("find_unused_parameters", "divide_by_initial_world_size"),
 ]
-"""`make test` runs these pairs in each way."""
+"""`make test` always runs these pairs."""
 
 
 def test_each_argument_of_torch_has_a_case(pool: Pool) -> None:
@@ -233,8 +233,8 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
 
 
 def cases() -> list[tuple[str, str, str]]:
-    """Return the hard pairs in all ways, and a few others in one way each. --all adds each pair in two ways."""
-    hard = [(*pair, way) for pair in HARD_PAIRS for way in WAYS]
+    """Return the hard pairs and a few others. With --all, the hard pairs run in all ways, and the others in two."""
+    hard = pairs(HARD_PAIRS, list(WAYS), 2)
     each_pair = round_robin(PAIRS, list(WAYS), 2) if all_cases() else []
     return list(dict.fromkeys(hard + round_robin(PAIRS[::31], list(WAYS)) + each_pair))
 

@@ -90,6 +90,7 @@ def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
     return seen[0]
 
 
+@pytest.mark.slow
 def test_traced_buckets_start_earlier_if_weights_are_registered_out_of_order(pool: Pool) -> None:
     assert pool.run(sent_within_backward, 2, HANG) == [True, True]
     assert pool.run(sent_within_backward, 2, 0) == [False, False]
@@ -230,6 +231,7 @@ def other_ways_to_attach(rank: int, _workers: int) -> None:
         model.detach()
 
 
+@pytest.mark.slow
 def test_an_early_attach_needs_a_sample_and_a_closure_does_not(pool: Pool) -> None:
     pool.run(other_ways_to_attach, 2)
 

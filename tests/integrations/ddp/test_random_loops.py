@@ -357,6 +357,7 @@ def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str
         pool.run(applied_once, 2, spec, seed)
 
 
+@pytest.mark.slow
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """An overflow skips a second step with such a spec (language.md), so loops with an overflow are left out."""
     spec = loops.partly_late("heads.0.*")
@@ -437,7 +438,7 @@ def across_switches(rank: int, workers: int, kind: str, seed: int) -> None:
     assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
 
 
-@pytest.mark.parametrize(("number", "kind"), one_in(4, list(enumerate(DDP_OPTIONS))))
+@pytest.mark.parametrize(("number", "kind"), one_in(5, list(enumerate(DDP_OPTIONS))))
 def test_in_automatic_mode_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
     pool: Pool, number: int, kind: str
 ) -> None:

@@ -101,6 +101,7 @@ def test_a_cubin_has_only_the_kernels_of_the_dtypes_that_are_asked_for() -> None
         assert found == {kernel.symbol for kernel in kernels if kernel.dtype == "f16"}
 
 
+@pytest.mark.slow
 def test_without_nvrtc_kernels_for_another_gpu_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     plans = [compiled(Targets(True)), compiled(Targets(False, ("sm_80",)))]
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))

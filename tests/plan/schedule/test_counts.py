@@ -30,7 +30,7 @@ def counts_of(schedule: Schedule) -> Counter[str]:
     return counts
 
 
-@pytest.mark.parametrize("workers", one_in(3, [3, 4, 16, 64]))
+@pytest.mark.parametrize("workers", one_in(4, [3, 4, 16, 64]))
 @pytest.mark.parametrize(("spec", "period"), [("four_bits", 1), ("compress=4bit,delay=1", 1), ("late_updates", 2)])
 def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, workers: int) -> None:
     counts = counts_of(schedule_plan(manifest_of(spec), GPT2, workers, 1))

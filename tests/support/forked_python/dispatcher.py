@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from forked_python import FOLDER
-from relaxc.base.run_environment import PREDICT
+from relaxc.base.run_environment import PREDICT, SHARDS
 from relaxc.cli.run import STARTUP
 
 MAX_SERVERS = 8
@@ -62,8 +62,9 @@ class Dispatcher:
     def _hand_over(self, client: Connection) -> None:
         imports, environment = client.recv()
         # `relaxc run` and `relaxc predict` patch torch during its import, so each of them needs its own server.
+        # The patches of DeepSpeed also depend on --shards.
         is_patched = str(STARTUP) in environment.get("PYTHONPATH", "")
-        key = (is_patched, PREDICT in environment, *imports)
+        key = (is_patched, PREDICT in environment, bool(imports and environment.get(SHARDS)), *imports)
         server = self._servers.pop(key, None) or self._start_server(imports, environment)
         self._servers[key] = server
         if len(self._servers) > MAX_SERVERS:
@@ -71,7 +72,7 @@ class Dispatcher:
         socket.send_fds(server, [b"."], [client.fileno()])
 
     def _start_server(self, imports: list[str], of_client: dict[str, str]) -> socket.socket:
-        variables = {name: of_client[name] for name in ("PYTHONPATH", PREDICT) if name in of_client}
+        variables = {name: of_client[name] for name in ("PYTHONPATH", PREDICT, SHARDS) if name in of_client}
         here, there = socket.socketpair()
         with there, self._log.open("a") as log:
             process = subprocess.Popen(

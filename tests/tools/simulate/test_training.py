@@ -198,6 +198,7 @@ def test_a_compensated_delay_with_plain_sgd_gets_a_warning_and_a_straight_axis(
     assert "e+" in out and {line.index("│") for line in out.splitlines() if "│" in line} == {8}
 
 
+@pytest.mark.slow
 def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     output, spec = tmp_path / "out.json", tmp_path / "s.relax"
     spec.write_text("param width = 8bit\nrelax gradients { compress = width }\n")

@@ -195,7 +195,7 @@ def roll_back(_rank: int, _workers: int, family: str, parts: int) -> None:
     script.model.detach()
 
 
-@pytest.mark.parametrize(("family", "parts"), pairs(one_in(2, SYNCHRONOUS), [1, 2]))
+@pytest.mark.parametrize(("family", "parts"), one_in(2, pairs(one_in(2, SYNCHRONOUS), [1, 2])))
 def test_a_copy_in_memory_rolls_a_run_back(pool: Pool, family: str, parts: int) -> None:
     pool.run(roll_back, 2, family, parts)
 
@@ -302,7 +302,7 @@ def without_entry(_rank: int, _workers: int, family: str) -> None:
     loops.same(*results)
 
 
-@pytest.mark.parametrize("family", ["delayed", "diloco", "streaming"])
+@pytest.mark.parametrize("family", one_in(2, ["delayed", "diloco", "streaming"]))
 def test_an_optimizer_without_the_entry_restarts_from_the_weights(pool: Pool, family: str) -> None:
     pool.run(without_entry, 2, family)
 

@@ -7,6 +7,7 @@ from collections import OrderedDict
 import loops
 import pytest
 import torch
+from cases import one_in
 from pool import Pool
 from torch import nn
 
@@ -43,7 +44,7 @@ def nothing_then_late(rank: int, workers: int, kind: str, spec: str, delay: int)
     relaxed.detach()
 
 
-@pytest.mark.parametrize("kind", OPTIMIZERS)
+@pytest.mark.parametrize("kind", one_in(2, OPTIMIZERS))
 @pytest.mark.parametrize(
     ("spec", "delay"),
     [

@@ -108,7 +108,7 @@ def interpreted(spec: str, workers: int) -> list[list[list[np.ndarray]]]:
     return made
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs(some_of(SPECS, "low_rank", "in place", "delayed"), (3, 2)))
+@pytest.mark.parametrize(("name", "workers"), pairs(some_of(SPECS, "low_rank"), (3, 2)))
 def test_real_workers_have_the_bits_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     wanted = interpreted(SPECS[name], workers)
     for rank, (found, sent, predicted, resent) in enumerate(pool.run(train, workers, SPECS[name])):
