@@ -59,7 +59,7 @@ def test_only_the_listed_folders_use_private_names_of_torch() -> None:
 def test_only_the_worker_replaces_the_state_of_a_plan() -> None:
     writers = re.compile(r"\b(load_state|reset_state)\(")
     files = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py") if writers.search(path.read_text())}
-    assert files == {"worker/state/to_buffers.py", "worker/lifecycle.py"}
+    assert files == {"worker/state/restore.py", "worker/base_worker.py"}
 
 
 def test_the_hooks_and_adapters_use_no_part_of_the_worker() -> None:

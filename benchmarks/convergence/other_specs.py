@@ -23,8 +23,8 @@ from benchmarks.support.workers import on_workers
 from relaxc.predict.efficiency import ALONE, DDP, WORKERS
 
 RESULTS = Results.beside(__file__)
-STEPS, MORE_STEPS = 1000, 4000
-SHORT_FORMS = (
+STEPS, LONG_STEPS = 1000, 4000
+SPECS_ON_ALL_TASKS = (
     "relax gradients { compress = 8bit }",
     "relax gradients { compress = quadratic }",
     "relax gradients { delay = 1 }",
@@ -47,13 +47,13 @@ class Run(NamedTuple):
 
 DDP_RUNS = (
     *(Run(DDP, task, steps) for task in TASKS for steps in (STEPS // 4, STEPS // 2, STEPS)),
-    *(Run(DDP, steps=steps) for steps in (2 * STEPS, MORE_STEPS)),
+    *(Run(DDP, steps=steps) for steps in (2 * STEPS, LONG_STEPS)),
 )
 """With these runs, a loss is converted into a number of steps."""
 COMPARED_RUNS = (
-    *(Run(spec, task) for spec in (*SHORT_FORMS, ALONE) for task in TASKS),
+    *(Run(spec, task) for spec in (*SPECS_ON_ALL_TASKS, ALONE) for task in TASKS),
     *(Run(spec) for spec in ("diloco", *ASYNCHRONOUS)),
-    *(Run(spec, steps=MORE_STEPS) for spec in ("relax updates", "diloco", ALONE)),
+    *(Run(spec, steps=LONG_STEPS) for spec in ("relax updates", "diloco", ALONE)),
 )
 
 
@@ -64,8 +64,8 @@ def saved(run: Run) -> Row:
 def efficiency(run: Run) -> float:
     """Return the efficiency of a saved run, which is at most 1, or 0 if the run diverged."""
     of_ddp = (each for each in DDP_RUNS if each.task == run.task and each.steps <= 2 * run.steps)
-    scale, loss = [(each.steps, saved(each)["loss"]) for each in of_ddp], saved(run)["loss"]
-    return 0.0 if loss is None else round(min(steps_for(loss, scale) / run.steps, 1.0), 2)
+    ddp_curve, loss = [(each.steps, saved(each)["loss"]) for each in of_ddp], saved(run)["loss"]
+    return 0.0 if loss is None else round(min(steps_for(loss, ddp_curve) / run.steps, 1.0), 2)
 
 
 def hash_of(spec: str, task_name: str) -> str:

@@ -12,7 +12,7 @@ from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.predict.simulator.matrix_costs import GPU_MATRICES
 from relaxc.predict.traffic import gpt2_parameters
 from relaxc.worker.exchange.kernel_calls import BoundBucket
-from relaxc.worker.execution import executor
+from relaxc.worker.execution import stage_executor
 
 
 def gpt2(scale: int, seconds: float, reverse: bool = False) -> Accelerated:
@@ -48,4 +48,4 @@ def matrices_at_full_size(scale: int) -> AbstractContextManager[object]:
         def run(self, _iteration: int) -> None:
             time.sleep(self.seconds)
 
-    return patch.object(executor, "MatrixCall", OnAccelerator)
+    return patch.object(stage_executor, "MatrixCall", OnAccelerator)

@@ -84,8 +84,8 @@ class MethodWrapper:
 class ScalerHooks:
     """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
 
-    A fused optimizer skips within its own step, which no hook sees. If `sees_all_skips(optimizer)` is true, the scaler
-    makes that decision instead of the optimizer.
+    A fused optimizer skips within its own step, which no hook sees. If `must_see_all_skips(optimizer)` is true, the
+    scaler makes that decision instead of the optimizer.
     """
 
     def __init__(
@@ -93,11 +93,11 @@ class ScalerHooks:
         scaler: Any,
         optimizers: Sequence[Optimizer],
         on_skip: Callable[[int], None],
-        sees_all_skips: Callable[[Optimizer], bool],
+        must_see_all_skips: Callable[[Optimizer], bool],
     ) -> None:
         self._scaler = scaler
         self._on_skip = on_skip
-        self._sees_all_skips = sees_all_skips
+        self._must_see_all_skips = must_see_all_skips
         self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
         self._optimizer_ids = [id(optimizer) for optimizer in optimizers]
         self._optimizer_stepped = self._scaler_step_called = False
@@ -118,7 +118,7 @@ class ScalerHooks:
         if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
         _check_again_after_overflow(self._scaler, optimizer)
-        with _without_fused_unscaling(optimizer) if self._sees_all_skips(optimizer) else nullcontext():
+        with _without_fused_unscaling(optimizer) if self._must_see_all_skips(optimizer) else nullcontext():
             result = step(optimizer, *args, **kwargs)
         if not self._optimizer_stepped:
             self._on_skip(self._first_parameter_ids.index(first))

@@ -24,11 +24,11 @@ from relaxc.errors import ExchangeError, RelaxError
 from relaxc.model.parameters import ModelParameters, gather_over_shards, is_first_process, plain_parts
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import Manifest
-from relaxc.worker.connected_plan import CheckedModel, ConnectedPlan
+from relaxc.worker.attach_results import CheckedModel, ConnectedPlan
 from relaxc.worker.setup.argument_checks import AttachOptions, bits_per_second, process_group
 from relaxc.worker.setup.attach_sequence import check_model, connect, join_workers, prepare, summary
-from relaxc.worker.setup.consistency import AttachFailedError, MatrixDeviceError, failing_together
-from relaxc.worker.setup.host_connection import hosts_of
+from relaxc.worker.setup.cross_rank_checks import AttachFailedError, MatrixDeviceError, failing_together
+from relaxc.worker.setup.intra_host_connection import hosts_of
 from relaxc.worker.setup.kernel_loading import KernelFiles
 from relaxc.worker.setup.scheduling import TracesDifferError, trace_sample
 from relaxc.worker.state.state import Progress

@@ -11,8 +11,8 @@ from relaxc.errors import ExchangeError
 from relaxc.model.parameters import is_plain, local_shard
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import ProgramPlan
+from relaxc.worker.attach_results import CheckedModel, Connection
 from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
-from relaxc.worker.connected_plan import CheckedModel, Connection
 
 MAX_FAULTS = 100
 FAULTS_PER_STATE_TRANSFER = 25

@@ -25,7 +25,7 @@ from relaxc.elastic.protocol import MemberProgress
 from relaxc.elastic.state_transfer_messages import StateSender, copy_state, receive_state
 from relaxc.errors import ExchangeError
 from relaxc.model.training_objects import TrainingObjects
-from relaxc.worker.connected_plan import ScheduledPlan
+from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import load_counters, stopped_counters
 from relaxc.worker.state.for_new_workers import depends_on_neighbours, with_all_counters

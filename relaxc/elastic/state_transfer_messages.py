@@ -36,7 +36,7 @@ from relaxc.elastic.optimizer_states import load_exactly, plain_tensors, without
 from relaxc.elastic.replica import Replica
 from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.model.training_objects import TrainingObjects
-from relaxc.worker.connected_plan import ScheduledPlan
+from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.sharding import unwrap
 from relaxc.worker.state.state import CONTROL, Progress, State

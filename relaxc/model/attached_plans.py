@@ -11,7 +11,6 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from relaxc.base.torch_compat.objects import all_parameters
-from relaxc.base.torch_compat.sharded_parameter import local_shard as local_shard  # noqa: PLC0414 - for the other folders
 from relaxc.errors import ModelError
 
 KEY = "_relaxc_keep_alive"

@@ -4,7 +4,7 @@ Code belongs here if it needs a running plan, but no particular framework. The h
 relaxc/attach/.
 
     worker.py              the events of a step, in their order
-    lifecycle.py           the worker's parts, and its start, restart and end
+    base_worker.py         the worker's parts, and its start, restart and end
     checkpoint_saving.py   collects the plan's state for a checkpoint
     checkpoint_loading.py  decides how the run goes on after the script has loaded a checkpoint
 """

@@ -10,10 +10,10 @@ import torch
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import Gradients
-from relaxc.worker.connected_plan import ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.attach_results import ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.exchange.kernel_calls import BoundBucket
-from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
-from relaxc.worker.host_coordination import HostProcesses
+from relaxc.worker.intra_host_sync import IntraHostSync
 from relaxc.worker.setup.argument_checks import AttachOptions
 
 
@@ -72,7 +72,7 @@ class BackwardPass:
         scaler, host = checked.training.scaler, connection.host
         self.loss_scale: Callable[[], float] = (lambda: 1.0) if scaler is None else scaler.get_scale
         """Returns the factor by which the loop has multiplied the loss of the pass that begins."""
-        self.host_processes = None if host is None else HostProcesses(options, scheduled, connection)
+        self.intra_host_sync = None if host is None else IntraHostSync(options, scheduled, connection)
         self._connection = connection
         self._parameters = checked.parameters
         self._groups = scheduled.optimizer_groups
@@ -96,7 +96,7 @@ class BackwardPass:
         self.is_open = True
         self._connection.gradients.set_scale(self.loss_scale())
         self._connection.programs.begin_backward()
-        self._host_overlaps = self.host_processes is not None and self.host_processes.begin_pass()
+        self._host_overlaps = self.intra_host_sync is not None and self.intra_host_sync.begin_pass()
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Take a gradient, and send the buckets that are now complete."""
@@ -153,24 +153,24 @@ class BackwardPass:
                 programs.bucket_ready(bucket.index, gradients.scale)
 
     def _before_host_mean(self) -> None:
-        assert self.host_processes is not None and self._connection.host is not None
+        assert self.intra_host_sync is not None and self._connection.host is not None
         if not self._connection.host.mean.started:
-            self.host_processes.before_sending()
+            self.intra_host_sync.before_sending()
 
     def exchange(self) -> None:
         """Send the remaining buckets, and wait for their means. A missing gradient counts as zeros."""
         connection = self._connection
         for index in set(self._of_host.bucket_of or self._averaged) - self._given.keys():
             connection.sources[index].grad = torch.zeros_like(connection.sources[index].local)
-        if connection.host is not None and self.host_processes is not None:
+        if connection.host is not None and self.intra_host_sync is not None:
             self._before_host_mean()
             self._send(chain.from_iterable(connection.host.mean.finish(connection.gradients.passes)))
-            self.host_processes.end_pass()
+            self.intra_host_sync.end_pass()
         unsent = self._outgoing[self._of_outgoing.complete :]
         if unsent and connection.programs.early_optimizer in self.optimizers():
             self._send_buckets(unsent)  # A worker that had all gradients has already sent these buckets in this order.
         mean = connection.host and connection.host.mean
-        connection.gradients.finish(mean.gather if isinstance(mean, SlicedHostMean) else None)
+        connection.gradients.finish(mean.gather if isinstance(mean, IntraHostSlicedMean) else None)
 
     def optimizers(self) -> set[int]:
         """Return the optimizers whose parameters take part in this pass. The processes of a host must agree on them."""

@@ -11,10 +11,10 @@ import torch
 from relaxc.comm.failure import FailureMonitor
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.plan.schedule.plan_schedule import Schedule
-from relaxc.worker.connected_plan import ConnectedPlan, ScheduledPlan
+from relaxc.worker.attach_results import ConnectedPlan, ScheduledPlan
 from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.setup.attach_sequence import join_workers, make_connection
-from relaxc.worker.setup.consistency import failing_together
+from relaxc.worker.setup.cross_rank_checks import failing_together
 from relaxc.worker.setup.scheduling import schedule_model
 
 OBSERVED_STEP = 2

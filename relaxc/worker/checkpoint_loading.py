@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from relaxc.base.log import logger, warn_once
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import gather_over_replica, is_first_process
+from relaxc.worker.attach_results import ScheduledPlan
+from relaxc.worker.base_worker import BaseWorker, Phase
 from relaxc.worker.checks.replica_checks import CHECKSUM
-from relaxc.worker.collective_restart import gather_for_restart, prepare_new_start
-from relaxc.worker.connected_plan import ScheduledPlan
-from relaxc.worker.lifecycle import BaseWorker, Phase
-from relaxc.worker.state.for_new_workers import depends_on_neighbours, without_errors
+from relaxc.worker.restart_agreement import gather_for_restart, prepare_new_start
+from relaxc.worker.state.for_new_workers import depends_on_neighbours, without_residuals
 from relaxc.worker.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
 from relaxc.worker.state.state import State
 from relaxc.worker.state.state_dict_format import (
@@ -116,7 +116,7 @@ def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call
         worker.restart(state)
         event = "the plan resumes from each rank's own state"
     else:
-        worker.restart(without_errors(state, scheduled, worker.connection))
+        worker.restart(without_residuals(state, scheduled, worker.connection))
         event = "the plan resumes from the loaded state, without its compression errors"
     worker.checks.replicas.was_loaded = True
     if worker.progress.iterations and is_first_process(scheduled.hosts.rank, scheduled.parameters):
@@ -138,7 +138,7 @@ def _check_entry(saved: Saved, worker: BaseWorker, follows_pass: bool) -> tuple[
         return None, "the state belongs to another shard or version of relaxc"
     state = state_of_entry(saved)
     if saved["place"] != scheduled.place:
-        state = without_errors(state, scheduled, worker.connection)
+        state = without_residuals(state, scheduled, worker.connection)
     try:
         return fit_saved(state, scheduled, worker.connection), ""
     except ExchangeError as error:

@@ -16,12 +16,12 @@ from typing import Any
 from relaxc.base.log import logger
 from relaxc.errors import RelaxError
 from relaxc.plan.enums import Stage
+from relaxc.worker.base_worker import BaseWorker, Phase
 from relaxc.worker.checkpoint_loading import restart_if_loaded
 from relaxc.worker.execution.optimizer_programs import Reached
-from relaxc.worker.lifecycle import BaseWorker, Phase
 from relaxc.worker.state.counters import with_prefix
-from relaxc.worker.state.from_buffers import own_weights, take_kept
 from relaxc.worker.state.in_optimizer import LazySavedState, Saved
+from relaxc.worker.state.snapshot import own_weights, snapshot_keeping_exchanges
 from relaxc.worker.state.state import State
 from relaxc.worker.state.state_dict_format import (
     FORMAT,
@@ -60,7 +60,7 @@ def _read_state(worker: BaseWorker) -> dict[str, Any]:
         return {}
     try:
         with worker.connection.collective("optimizer.state_dict()"):
-            return _entry_of(take_kept(worker.scheduled, worker.connection), worker)
+            return _entry_of(snapshot_keeping_exchanges(worker.scheduled, worker.connection), worker)
     except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
         logger.warning("the optimizer is saved without the plan's state: %s", error)
     return {}
@@ -101,7 +101,7 @@ def state_dict(worker: BaseWorker) -> dict[str, Any]:
         with worker.connection.collective():
             restart_if_loaded(worker)
             worker.programs.quiesce()
-            state = take_kept(worker.scheduled, worker.connection)
+            state = snapshot_keeping_exchanges(worker.scheduled, worker.connection)
             if worker.programs.async_exchanges is not None:
                 # A worker that continued now could complete a round that a slower worker would still save as applied.
                 worker.programs.async_exchanges.barrier()
@@ -116,4 +116,4 @@ def tensors_state_dict(worker: BaseWorker) -> dict[str, Any]:
     """See Exchange.state_dict."""
     scheduled, connection = worker.scheduled, worker.connection
     with connection.collective():
-        return to_state_dict(take_kept(scheduled, connection), scheduled, connection)
+        return to_state_dict(snapshot_keeping_exchanges(scheduled, connection), scheduled, connection)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from relaxc.base.log import logger
+from relaxc.worker.base_worker import Phase
 from relaxc.worker.checkpoint_loading import restart_if_loaded
-from relaxc.worker.lifecycle import Phase
 from relaxc.worker.replica_average import Tensors
 from relaxc.worker.worker import Worker
 
@@ -18,7 +18,7 @@ def consensus(worker: Worker) -> Iterator[None]:
     if worker.phase is Phase.CONSENSUS:
         yield
         return
-    worker.finish_skipped_step()
+    worker.skip_if_gradients_dropped()
     worker.training.drop_gathered_weights()
     call = worker.replica_average.collective_call()
     try:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from relaxc.base.log import logger
 from relaxc.model.parameters import is_first_process
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
-from relaxc.worker.connected_plan import ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.attach_results import ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 
 COUNTERS = (

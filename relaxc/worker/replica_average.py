@@ -16,7 +16,7 @@ from relaxc.comm.process_groups import ProcessGroups
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import plain_parts
 from relaxc.model.places import buffer_places
-from relaxc.worker.connected_plan import HostConnection, ScheduledPlan
+from relaxc.worker.attach_results import HostConnection, ScheduledPlan
 
 Tensors = Mapping[str, torch.Tensor]
 """Weights and buffers by name."""

@@ -26,7 +26,7 @@ from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
 from relaxc.comm.process_groups import CollectiveError
 from relaxc.model.parameters import is_first_process, is_plain
 from relaxc.plan.enums import Stage
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange.offload import CpuCopy
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 

@@ -15,7 +15,7 @@ from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.model.parameters import change_mark
 from relaxc.plan.manifest import Manifest
-from relaxc.worker.connected_plan import ConnectedPlan
+from relaxc.worker.attach_results import ConnectedPlan
 
 UNCAPPED_FEEDBACK = (
     "two backward passes have exchanged their gradients without a step between them. If the loop drops the gradients "
@@ -82,7 +82,7 @@ class SkipDetector:
         A program that runs in backward() repeats its stage or raises an error. If the weights have changed, the loop
         has used the gradients without a step, as SAM does.
         """
-        has_changed = any(programs.versions.changed_since_backward for programs in self._programs.per_optimizer)
+        has_changed = any(programs.write_detector.changed_since_backward for programs in self._programs.per_optimizer)
         return not (self._programs.has_backward_stage or has_changed)
 
     def expect_no_step(self) -> None:

@@ -18,7 +18,7 @@ class Loop:
         self.optimizer = torch.optim.SGD([self.weight], 0.1, fused=fused)
         self.skipped: list[int] = []
         self.handles = ScalerHooks(
-            scaler, [self.optimizer], self.skipped.append, sees_all_skips=has_fused_unscaling
+            scaler, [self.optimizer], self.skipped.append, must_see_all_skips=has_fused_unscaling
         ).handles
 
     def train(self, gradient: float, calls_step: bool = True, new_scale: float | None = None) -> None:
@@ -90,7 +90,7 @@ def test_the_loop_leaves_out_the_step_of_the_last_optimizer() -> None:
     weights = [torch.nn.Parameter(torch.ones(())) for _ in range(2)]
     first, second = (torch.optim.SGD([weight], 0.1) for weight in weights)
     scaler, skipped = torch.amp.GradScaler("cpu"), []
-    ScalerHooks(scaler, [first, second], skipped.append, sees_all_skips=has_fused_unscaling)
+    ScalerHooks(scaler, [first, second], skipped.append, must_see_all_skips=has_fused_unscaling)
     scaler.scale(weights[0] + weights[1] * torch.inf).backward()
     scaler.step(first)
     scaler.unscale_(second)

@@ -6,7 +6,7 @@ import pytest
 from loops import plan
 
 from relaxc.elastic.protocol import MemberProgress
-from relaxc.worker.state.from_buffers import states_invalidated_by_drop
+from relaxc.worker.state.snapshot import states_invalidated_by_drop
 
 
 @pytest.mark.slow

@@ -148,7 +148,7 @@ def clip_gradients(scopes: Sequence[Scope], replicated: Sequence[bool], max_norm
     """Scale each worker's gradients down so that their norm over all parameters is at most `max_norm`.
 
     If only some gradients are replicated, each worker finds another norm. The replicated gradients are then averaged
-    again, as in worker/clipping_and_overflows.py.
+    again, as in worker/replicated_gradients.py.
 
     Args:
         scopes: The values of each parameter in this iteration. Their `grad` is changed.

@@ -74,13 +74,13 @@ def _parse_tensors(text: str) -> Iterator[torch.Tensor]:
     raise ModelError("RX0423", f"{text!r} is not a sample", _FORMS)
 
 
-def _parse_tensor(dtype: str, sides: str) -> torch.Tensor:
+def _parse_tensor(dtype: str, dimensions: str) -> torch.Tensor:
     if dtype not in DTYPES:
         raise ModelError("RX0423", f"{dtype} is not a dtype of samples", f"use {', '.join(DTYPES)}")
-    sizes = [side.strip() for side in sides.split(",")] if sides.strip() else []
-    if not all(side.isdecimal() for side in sizes):
-        raise ModelError("RX0423", f"[{sides}] is not a shape", _FORMS)
+    sizes = [size.strip() for size in dimensions.split(",")] if dimensions.strip() else []
+    if not all(size.isdecimal() for size in sizes):
+        raise ModelError("RX0423", f"[{dimensions}] is not a shape", _FORMS)
     shape = torch.Size(map(int, sizes))
     if shape.numel() > _MAX_ELEMENTS:
-        raise ModelError("RX0423", f"[{sides}] is too large", "give the shape of one batch")
+        raise ModelError("RX0423", f"[{dimensions}] is too large", "give the shape of one batch")
     return torch.zeros(shape, dtype=DTYPES[dtype])

@@ -1,9 +1,9 @@
 """Lets the processes of a host act as one worker, so that each message crosses the link between two hosts once.
 
 With a plan that only compresses gradients, the processes divide the exchange among them (host_slices.py). With
-programs, they first average their gradients (relaxc/worker/exchange/host_mean.py). Then each one runs the schedule of
-the host's worker: host 1 is worker 1. Only the *leader*, the host's process with the lowest rank, talks to other hosts.
-It forwards the messages that hold the result to its *followers*, so all processes decode the same bytes:
+programs, they first average their gradients (relaxc/worker/exchange/intra_host_mean.py). Then each one runs the
+schedule of the host's worker: host 1 is worker 1. Only the *leader*, the host's process with the lowest rank, talks to
+other hosts. It forwards the messages that hold the result to its *followers*, so all processes decode the same bytes:
 
     Ranks 0 and 1 are on host 0, and ranks 2 and 3 are on host 1. Their gradients are 1, 3, 5 and 7.
     Ranks 0 and 1 both get 2, and ranks 2 and 3 both get 6.

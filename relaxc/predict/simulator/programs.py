@@ -172,7 +172,7 @@ def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callabl
 
 
 class Programs:
-    """Runs the stages of all lockstep groups, as worker/execution/executor.py does."""
+    """Runs the stages of all lockstep groups, as worker/execution/stage_executor.py does."""
 
     def __init__(
         self,

@@ -61,7 +61,7 @@ class EventLog:
         self._file.close()
 
 
-class AsyncExchanges:
+class ExchangeManager:
     """Quiesces and resumes the asynchronous exchanges, and adds up their statistics."""
 
     def __init__(

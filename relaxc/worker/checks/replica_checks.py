@@ -20,8 +20,8 @@ from relaxc.errors import ExchangeError
 from relaxc.model.parameters import is_plain, local_shard
 from relaxc.model.training_objects import TrainingObjects, optimizer_settings
 from relaxc.plan.enums import OperationKind, Shape
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.checks.drift import make_sketch, relative_drift
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.state.tensor_entries import majority, replicated_values

@@ -17,9 +17,9 @@ from relaxc.errors import ExchangeError
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import GRAD, WEIGHT
 from relaxc.plan.schedule.liveness import Version, versions_in_flight
-from relaxc.worker.execution.executor import BackwardOverlap, Executor
+from relaxc.worker.execution.inplace_write_detector import InplaceWriteDetector
 from relaxc.worker.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
-from relaxc.worker.execution.weight_versions import WeightVersions
+from relaxc.worker.execution.stage_executor import BackwardOverlap, StageExecutor
 
 
 class Reached(Enum):
@@ -39,7 +39,7 @@ class OptimizerPrograms:
     """
 
     def __init__(
-        self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, only_averages_gradients: bool
+        self, lockstep_groups: Sequence[LockstepGroup], executor: StageExecutor, only_averages_gradients: bool
     ) -> None:
         self.only_averages_gradients = only_averages_gradients
         """Whether the backward stage only replaces gradients by their means, so that a loop may accumulate them."""
@@ -54,7 +54,7 @@ class OptimizerPrograms:
         buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
         self.parameters = tuple(p for bucket in buckets for p in bucket.members)
         self.sources = tuple(bucket.sources[p.index] for bucket in buckets for p in bucket.members)
-        self.versions = WeightVersions(self.parameters, [source.local for source in self.sources])
+        self.write_detector = InplaceWriteDetector(self.parameters, [source.local for source in self.sources])
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
     @property
@@ -98,9 +98,9 @@ class OptimizerPrograms:
             if self.overlap is not None:
                 self.overlap.begin_iteration()
             if self.has_work(Stage.START):
-                self.versions.refuse_converted()
+                self.write_detector.refuse_converted()
             self._run(Stage.START, Reached.STARTED)
-            self.versions.accept()
+            self.write_detector.accept()
 
     def backward(self) -> None:
         self.start()
@@ -108,7 +108,7 @@ class OptimizerPrograms:
             self._run(Stage.BACKWARD, Reached.BACKWARD_DONE)
 
     def pre_step(self) -> None:
-        self.versions.refuse_converted()
+        self.write_detector.refuse_converted()
         self.backward()
         for group in self.lockstep_groups:
             if self.reached is not Reached.PRE_STEP_DONE:
@@ -116,11 +116,11 @@ class OptimizerPrograms:
             group.freeze_hyperparameters()
         if self.reached is not Reached.PRE_STEP_DONE:  # A step that is retried has already run this stage.
             if self._sent_weights_at_start():
-                self.versions.refuse_changed()
+                self.write_detector.refuse_changed()
             self._run(Stage.PRE_STEP, Reached.PRE_STEP_DONE)
             for group in self.lockstep_groups:
                 group.has_run = {}
-            self.versions.allow_changes()  # after a failed step, the next pass finds the writes of this stage
+            self.write_detector.allow_changes()  # after a failed step, the next pass finds the writes of this stage
 
     def _sent_weights_at_start(self) -> bool:
         """Whether the messages that were sent at the start depend on weights, and not on states alone."""
@@ -135,7 +135,7 @@ class OptimizerPrograms:
     def post_step(self) -> None:
         self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
-        self.versions.allow_changes()
+        self.write_detector.allow_changes()
         self.complete()
 
     def complete(self) -> None:
@@ -146,7 +146,7 @@ class OptimizerPrograms:
         for group in self.lockstep_groups:
             group.commit()
             self.executor.temporaries.between_iterations(group)
-        self.versions.accept()
+        self.write_detector.accept()
 
     def _run(self, stage: Stage, reached: Reached) -> None:
         started = self.overlap.finish() if self.overlap and stage == Stage.BACKWARD else []
@@ -206,7 +206,7 @@ class OptimizerPrograms:
                     for stage in Stage:
                         self.executor.run_stage([group], stage)
                     group.commit_async_apply()
-        self.versions.accept()
+        self.write_detector.accept()
 
     def restore(self) -> None:
         """Undo the start of the iteration."""
@@ -218,11 +218,11 @@ class OptimizerPrograms:
         """Forget the iteration that has started, since states are about to be loaded."""
         self.backwards = 0
         self.reached = Reached.IDLE
-        self.versions.allow_changes()
+        self.write_detector.allow_changes()
 
     def initialize(self) -> None:
         """Start the counters and the states anew from the current weights, after `reset`. The states must be zero."""
-        self.versions.refuse_converted()
+        self.write_detector.refuse_converted()
         for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
             restore(group, initial)
         self.executor.initialize_states(self.lockstep_groups)

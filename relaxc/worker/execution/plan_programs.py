@@ -13,11 +13,11 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.plan.enums import Stage
-from relaxc.worker.asynchronous.exchange_manager import AsyncExchanges
+from relaxc.worker.asynchronous.exchange_manager import ExchangeManager
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.transfers import TransferCache
-from relaxc.worker.execution.executor import multiply_gradients
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms, Reached
+from relaxc.worker.execution.stage_executor import multiply_gradients
 
 
 class PlanPrograms:
@@ -33,7 +33,7 @@ class PlanPrograms:
         engine: native.Engine,
         transfers: TransferCache,
         by_index: Mapping[int, OptimizerPrograms],
-        async_exchanges: AsyncExchanges | None = None,
+        async_exchanges: ExchangeManager | None = None,
     ) -> None:
         self.engine = engine
         self.transfers = transfers
@@ -61,7 +61,7 @@ class PlanPrograms:
 
     @property
     def results(self) -> int:
-        """A count that grows whenever the programs apply a mean or sum over all workers (`Executor.results`)."""
+        """A count that grows whenever the programs apply a mean or sum over all workers (`StageExecutor.results`)."""
         return self.per_optimizer[0].executor.results if self else 0
 
     @property
@@ -107,7 +107,7 @@ class PlanPrograms:
             for index, programs in self._by_index.items():
                 programs.start()
                 if index in optimizers:
-                    programs.versions.note_backward()
+                    programs.write_detector.note_backward()
                     programs.backwards += 1
                     _exchange_gradients(programs, scale)
 
@@ -133,17 +133,17 @@ class PlanPrograms:
     def accept_weights(self) -> None:
         """Count the weights as unchanged. Called when consensus() has put them back."""
         for programs in self.per_optimizer:
-            programs.versions.accept()
+            programs.write_detector.accept()
 
     def allow_changes_in_forward(self) -> None:
         """Let a forward pass change the weights, as max_norm of an Embedding does. Earlier changes still count."""
         for programs in self.per_optimizer:
-            if not programs.versions.changed_since_backward:
-                programs.versions.allow_changes()
+            if not programs.write_detector.changed_since_backward:
+                programs.write_detector.allow_changes()
 
     def allow_changes(self) -> None:
         for programs in self.per_optimizer:
-            programs.versions.allow_changes()
+            programs.write_detector.allow_changes()
 
     # --- exchanges in flight
 

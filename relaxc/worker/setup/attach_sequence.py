@@ -1,4 +1,4 @@
-"""Runs the three steps of `plan.attach`, and logs what they have set up. worker/connected_plan.py has their results.
+"""Runs the three steps of `plan.attach`, and logs what they have set up. worker/attach_results.py has their results.
 
 `check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
 belongs to one set of connected workers: both are repeated after each membership change.
@@ -44,13 +44,13 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.hosts_as_workers import Placement, Unsupported
 from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
-from relaxc.worker.connected_plan import CheckedModel, Connection, ScheduledPlan
+from relaxc.worker.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.worker.exchange.gradients import GradientBuckets
-from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
+from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.exchange.transfers import TransferCache
 from relaxc.worker.setup.argument_checks import AttachOptions, check_optimizers, check_sharding
-from relaxc.worker.setup.consistency import compare_workers, confirm_success, need_of_gloo
-from relaxc.worker.setup.host_connection import connect_host, why_hosts_are_not_workers
+from relaxc.worker.setup.cross_rank_checks import compare_workers, confirm_success, need_of_gloo
+from relaxc.worker.setup.intra_host_connection import connect_host, why_hosts_are_not_workers
 from relaxc.worker.setup.kernel_loading import KernelFiles, large_block_warnings, load_kernels
 from relaxc.worker.setup.memory_check import check_cpu_memory, check_memory
 from relaxc.worker.setup.runtime_objects import bind_bucket, make_engine, make_programs
@@ -200,7 +200,7 @@ def make_connection(
     if hosts is not None:
         host = connect_host(checked, scheduled, options, groups, failures, sources)
         confirm_success(groups)  # A process that has failed there would not arrive to connect over NCCL.
-    if host is not None and isinstance(host.mean, SlicedHostMean):
+    if host is not None and isinstance(host.mean, IntraHostSlicedMean):
         # A process with an empty host slice has no peer on the other hosts, and its buckets have no messages.
         channels = Channels(native.Channel(None), native.Channel(None))
         channels = channels if host.matching is None else channels_over(host.matching)

@@ -28,7 +28,7 @@ from relaxc.plan.manifest import BodyPlan, KernelPlan, LaunchPlan, Manifest
 from relaxc.plan.message_layout import FLOAT_BYTES, LARGE_FOR_THREAD_BLOCK, Field
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.plan_schedule import Schedule
-from relaxc.worker.connected_plan import LoadedKernels
+from relaxc.worker.attach_results import LoadedKernels
 
 UPDATE = "install NVIDIA's driver for this GPU"
 

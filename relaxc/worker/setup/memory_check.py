@@ -14,9 +14,9 @@ from relaxc.plan.schedule.memory_use import count_memory
 from relaxc.plan.schedule.offloaded_operands import bucket_operands
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket
 from relaxc.plan.schedule.transfers import has_messages_per_version
-from relaxc.worker.connected_plan import ScheduledPlan
+from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.exchange.buffers import make_memory
-from relaxc.worker.setup.host_connection import host_buckets
+from relaxc.worker.setup.intra_host_connection import host_buckets
 
 MEMINFO = Path("/proc/meminfo")
 CGROUP = Path("/sys/fs/cgroup")

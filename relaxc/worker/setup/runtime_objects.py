@@ -17,17 +17,17 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.asynchronous.async_exchange import AsyncExchange
-from relaxc.worker.asynchronous.exchange_manager import AsyncExchanges
+from relaxc.worker.asynchronous.exchange_manager import ExchangeManager
 from relaxc.worker.asynchronous.matchmaking import Matchmaker
-from relaxc.worker.connected_plan import CheckedModel, ScheduledPlan
+from relaxc.worker.attach_results import CheckedModel, ScheduledPlan
 from relaxc.worker.exchange.buffers import make_memory
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.offload import OffloadedBucket
 from relaxc.worker.exchange.transfers import TransferCache
-from relaxc.worker.execution.executor import Executor
 from relaxc.worker.execution.lockstep_group import GroupSettings, LockstepGroup, WorkerPlace
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.execution.stage_executor import StageExecutor
 
 
 def make_engine(
@@ -95,7 +95,7 @@ def make_programs(
         assert isinstance(bucket.group, OptimizerGroup)
         bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
         buckets.setdefault((bucket.body, bucket.group), []).append(bound)
-    executor = Executor(engine, transfers)
+    executor = StageExecutor(engine, transfers)
     all_groups: list[LockstepGroup] = []
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
@@ -133,7 +133,7 @@ def _make_async_exchanges(
     failures: FailureMonitor,
     transfers: TransferCache,
     window: int,
-) -> AsyncExchanges | None:
+) -> ExchangeManager | None:
     """Give each lockstep group its asynchronous exchanges, in the same order on all workers. Collective."""
     # In an elastic run, `groups.store` fails as soon as the workers change, but this worker completes its step.
     store = PrefixStore("asynchronous", groups.store) if groups.matching_store is None else groups.matching_store
@@ -149,7 +149,7 @@ def _make_async_exchanges(
             )
             exchanges.append(by_block[block])
         group.async_exchanges = group.control.async_blocks = by_block
-    return AsyncExchanges(exchanges, matchmaker, groups, failures) if exchanges else None
+    return ExchangeManager(exchanges, matchmaker, groups, failures) if exchanges else None
 
 
 def _async_process_group(groups: ProcessGroups, index: int) -> dist.ProcessGroup | None:

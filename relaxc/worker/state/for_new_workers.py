@@ -8,7 +8,7 @@ import torch
 
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import BodyPlan
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.execution.lockstep_group import flatten, take_snapshot
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import control_prefix, with_prefix
@@ -44,7 +44,7 @@ def with_all_counters(state: State, programs: PlanPrograms) -> State:
     return state.where(lambda key: key.kind != "control" or key.stem.startswith(prefixes))
 
 
-def without_errors(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+def without_residuals(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
     """Return the state with zeros as its residuals and error states. The rest can then serve any other worker."""
     zero = torch.zeros((), device="cpu")
     errors = (entry for entry in entries(connection) if entry.is_residual or entry.is_error_state(scheduled))

@@ -8,7 +8,7 @@ Residuals are stored without the loss scale. A key has one of the forms in tenso
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
 not part of the state: it starts again.
 
-from_buffers.py snapshots a state, for_new_workers.py adapts it, and to_buffers.py loads it.
+snapshot.py snapshots a state, for_new_workers.py adapts it, and restore.py loads it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from relaxc.plan.manifest import BodyPlan
-from relaxc.worker.connected_plan import ScheduledPlan
+from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
 CONTROL = "control/"
@@ -38,13 +38,13 @@ class State:
     passes: int = 0
     """How many backward passes have exchanged gradients."""
     owned_from: Mapping[str, int] = field(default_factory=dict)
-    """After `take_dropped`, the position in its parameter of each residual that this worker keeps as an owner."""
+    """After `snapshot_dropping_exchanges`, where each residual that this worker owns starts in its parameter."""
     has_lost_a_round: bool = False
-    """Whether `take_dropped` has left states that differ between the workers. For example, ranks 0 and 1 start a round
-    by adding their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but it never
-    arrives. So one worker must take over the whole state of the other."""
+    """Whether `snapshot_dropping_exchanges` has left states that differ between the workers. For example, ranks 0 and 1
+    start a round by adding their own updates, 3 and 5, to a state. The round's result would replace both by the mean,
+    4, but it never arrives. So one worker must take over the whole state of the other."""
     is_outvoted: bool = False
-    """After `take_dropped`, whether this worker has found that its values differ from the values of the majority."""
+    """After `snapshot_dropping_exchanges`, whether this worker has found that it differs from the majority."""
 
     @classmethod
     def of(cls, scheduled: ScheduledPlan, values: Mapping[str, Any], passes: int = 0) -> State:

@@ -21,7 +21,7 @@ from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.host_slices import host_slices_of
 from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.routes import on_route, residual_of
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange.buffers import real_type
 from relaxc.worker.execution.lockstep_group import LockstepGroup
 from relaxc.worker.state.counters import control_prefix

@@ -26,7 +26,7 @@ from relaxc.plan.enums import OperandKind
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.liveness import Version, outlives_iteration
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.exchange.buffers import F8, NamedBuffer, real_type
 from relaxc.worker.exchange.kernel_calls import BoundBucket

@@ -9,7 +9,7 @@ from cases import one_in
 from families import FAMILIES
 from pool import Pool
 
-from relaxc.worker.state.from_buffers import take_kept
+from relaxc.worker.state.snapshot import snapshot_keeping_exchanges
 
 SPECS = {**FAMILIES, "updates": "late_updates"}
 SYNCHRONOUS = [family for family in SPECS if family != "asynchronous"]
@@ -23,7 +23,7 @@ def trained(rank: int, workers: int, family: str, restarts: bool) -> list[torch.
     for t in range(STEPS):
         loops.step(model, optimizer, rank, t)
         if restarts:
-            state = take_kept(relaxed._worker.scheduled, relaxed._worker.connection)
+            state = snapshot_keeping_exchanges(relaxed._worker.scheduled, relaxed._worker.connection)
             shared = [torch.as_tensor(value) for _, value in sorted(state.shared.items())]
             for other in loops.everywhere(shared, workers):
                 loops.same(other, shared)

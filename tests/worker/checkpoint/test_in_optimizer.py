@@ -374,7 +374,8 @@ def incomplete(rank: int, _workers: int) -> None:
 
     assert "relaxc" not in optimizer.state_dict()
     with patch(
-        "relaxc.worker.checkpoint_saving.take_kept", side_effect=AssertionError("the state is read only for a copy")
+        "relaxc.worker.checkpoint_saving.snapshot_keeping_exchanges",
+        side_effect=AssertionError("the state is read only for a copy"),
     ):
         script.train(0, 2)
         stale = optimizer.state_dict()
@@ -386,7 +387,9 @@ def incomplete(rank: int, _workers: int) -> None:
     if (child := os.fork()) == 0:
         os._exit(has_state(optimizer.state_dict()))
     assert os.waitpid(child, 0)[1] == 0
-    with patch("relaxc.worker.checkpoint_saving.take_kept", side_effect=RuntimeError("the device has failed")):
+    with patch(
+        "relaxc.worker.checkpoint_saving.snapshot_keeping_exchanges", side_effect=RuntimeError("the device has failed")
+    ):
         assert not has_state(optimizer.state_dict())
     assert "relaxc" not in copy.deepcopy(optimizer).state_dict()
     loops.backward(script.model, rank, 3)

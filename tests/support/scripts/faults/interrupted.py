@@ -27,7 +27,7 @@ PLACES = {
     "state_transfer": "relaxc.elastic.state_transfer.broadcast_object",
     "every": "relaxc.attach.attached_plan.AttachedPlan.every",
     "consensus": "relaxc.worker.consensus.consensus",
-    "clipping": "relaxc.worker.clipping_and_overflows.average",
+    "clipping": "relaxc.worker.replicated_gradients.average",
     "detach": "relaxc.attach.attached_plan.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""

@@ -11,7 +11,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.plan.parameters import Parameter
 
 
-class WeightVersions:
+class InplaceWriteDetector:
     """Watches the weights of one optimizer's programs. The counters miss changes through `.data`."""
 
     def __init__(self, parameters: Sequence[Parameter], weights: Sequence[torch.Tensor]) -> None:

@@ -27,11 +27,11 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.setup.argument_checks import AttachOptions
 
 
-class HostProcesses:
+class IntraHostSync:
     """Watches the backward passes outside of no_sync(). `BackwardPass` calls the methods for a pass."""
 
     _pass_events = 0
@@ -55,7 +55,7 @@ class HostProcesses:
 
     def begin_pass(self) -> bool:
         """Return whether the host mean may overlap with the pass that begins."""
-        HostProcesses._pass_events += 1
+        IntraHostSync._pass_events += 1
         self._calls_at_start = self._count_calls()
         return self._has_other_calls is False
 
@@ -64,11 +64,11 @@ class HostProcesses:
             self._has_other_calls = self._count_calls() != self._calls_at_start
             if self._has_other_calls and self._hosts.rank == 0:
                 logger.info("backward() makes other collective calls, so the gradients are sent at its end")
-        HostProcesses._pass_events += 1
+        IntraHostSync._pass_events += 1
         self._owes_report = bool(self._weights)
 
     def _count_calls(self) -> int:
-        return count_user_calls(self._options.group) + HostProcesses._pass_events
+        return count_user_calls(self._options.group) + IntraHostSync._pass_events
 
     def pre_step(self) -> None:
         """Report that this process steps. This must happen before the plan waits for another process in the step."""

@@ -10,7 +10,7 @@ import torch
 from relaxc.model.parameters import flat_view
 from relaxc.plan.enums import OperationKind
 from relaxc.plan.manifest import BodyPlan, Operand
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.state.counters import running_counters, stopped_counters
 from relaxc.worker.state.state import WEIGHT, State
@@ -23,7 +23,7 @@ CAPTURED = "/captured/"
 """A key that contains QUEUE or CAPTURED names a counter or a host scalar of a delayed exchange."""
 
 
-def take_kept(scheduled: ScheduledPlan, connection: Connection) -> State:
+def snapshot_keeping_exchanges(scheduled: ScheduledPlan, connection: Connection) -> State:
     """Wait for the synchronous exchanges, and return a copy of the state. Asynchronous rounds in flight are left out.
 
     The copy is in CPU memory, since a device may have no room for a second set of states.
@@ -46,7 +46,7 @@ def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
     }
 
 
-def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
+def snapshot_dropping_exchanges(scheduled: ScheduledPlan, connection: Connection) -> State:
     """Return the state of a connection that is never used again, without its exchanges in flight.
 
     The error states are left out too, since they cancel only over the old set of workers. They restart as zeros.

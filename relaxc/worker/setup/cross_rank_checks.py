@@ -30,7 +30,7 @@ from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.plan.schedule.transfers import Piece
 from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_unsupported_reason
-from relaxc.worker.connected_plan import CheckedModel, ScheduledPlan
+from relaxc.worker.attach_results import CheckedModel, ScheduledPlan
 from relaxc.worker.setup.argument_checks import PASS_REPLICAS, AttachOptions, optimizer_signature, part_signature
 from relaxc.worker.setup.scheduling import compare_traces, trace_signature
 from relaxc.worker.setup.signature import Signature, difference, hash_of

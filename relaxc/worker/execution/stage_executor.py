@@ -97,7 +97,7 @@ class TemporaryMemory:
         self._transfers.release_retired()
 
 
-class Executor:
+class StageExecutor:
     """Runs the stages of lockstep groups on one engine."""
 
     def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
@@ -275,7 +275,7 @@ class BackwardOverlap:
     the same messages in the same order, no matter when their gradients become ready, or whether they have any.
     """
 
-    def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
+    def __init__(self, groups: Sequence[LockstepGroup], executor: StageExecutor) -> None:
         self._lockstep_groups = groups
         self._executor = executor
         self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.index)

@@ -1,6 +1,6 @@
 """Detects mistakes in a training loop that would otherwise corrupt training silently.
 
-loop_checks.py calls these checks, except that `Worker` itself calls `StepChecks.pre_step`.
+check_runner.py calls these checks, except that `Worker` itself calls `StepChecks.pre_step`.
 
 Some checks watch only the first steps, for loops that work with DistributedDataParallel but not with a program. A
 sharded optimizer may gather the weights from other workers, or an optimizer may restore them from its master weights,
@@ -27,7 +27,7 @@ from relaxc.model.attached_plans import is_attached
 from relaxc.model.parameters import local_shard
 from relaxc.model.remedies import begin_again, name_the_scaler
 from relaxc.model.training_objects import TrainingObjects, parameters_of
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 
 WATCHED_ITERATIONS = 20

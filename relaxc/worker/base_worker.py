@@ -4,7 +4,7 @@ A worker lasts from attach to detach. Each change of its state ends with `restar
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
-    the run has other workers             state = stop_for_other_workers(); restart(state, plan)
+    the run has other workers             state = stop_for_membership_change(); restart(state, plan)
 
 The set of workers changes only in elastic training.
 """
@@ -23,22 +23,22 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.model.parameters import is_first_process
 from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.backward_pass import BackwardPass
 from relaxc.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
-from relaxc.worker.checks.loop_checks import LoopChecks
-from relaxc.worker.clipping_and_overflows import ReplicatedGradients
-from relaxc.worker.connected_plan import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
+from relaxc.worker.checks.check_runner import CheckRunner
 from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.gradient_visibility import GradientVisibility
 from relaxc.worker.metrics import RunMetrics
 from relaxc.worker.replica_average import ReplicaAverage
+from relaxc.worker.replicated_gradients import ReplicatedGradients
 from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.shared_skips import SharedSkips
 from relaxc.worker.skip_detector import SkipDetector
 from relaxc.worker.state.for_new_workers import fit_state
-from relaxc.worker.state.from_buffers import free_device, take_dropped, take_kept
+from relaxc.worker.state.restore import load_state, reset_state
+from relaxc.worker.state.snapshot import free_device, snapshot_dropping_exchanges, snapshot_keeping_exchanges
 from relaxc.worker.state.state import Progress, State
-from relaxc.worker.state.to_buffers import load_state, reset_state
-from relaxc.worker.step_gradients import StepGradients
 
 
 class Phase(Enum):
@@ -101,8 +101,8 @@ class BaseWorker:
             connection.failures.loop.count_calls = partial(count_user_calls, self.options.group, of_all=True)
         self.backward = BackwardPass(plan, self.options)
         self.skip_detector = SkipDetector(plan)
-        self._step_gradients = StepGradients(plan)
-        self.checks = LoopChecks(plan, self.options)
+        self._gradient_visibility = GradientVisibility(plan)
+        self.checks = CheckRunner(plan, self.options)
         self.replica_average = ReplicaAverage(training.model, scheduled, connection.host)
         self._shared_skips = SharedSkips(len(training.optimizers), scheduled, connection)
         self._replicated = ReplicatedGradients(training, scheduled, connection)
@@ -151,7 +151,7 @@ class BaseWorker:
         finally:
             self.phase = before
 
-    def _end_pass(self) -> None:
+    def _leave_training(self) -> None:
         """Let the next training pass count as the first one since a step."""
         if self.phase is Phase.TRAINING:
             self.phase = Phase.OPEN
@@ -164,7 +164,7 @@ class BaseWorker:
         All workers must restart together, unless the plan only compresses gradients and starts anew.
 
         Args:
-            state: A result of `stop_for_other_workers`, or a saved state. Without `plan`, it must fit the running plan.
+            state: A snapshot or a saved state. Without `plan`, it must fit the running plan.
             plan: The same plan, connected with other workers. Without it, the worker keeps its buffers.
         """
         if plan is None:
@@ -176,7 +176,7 @@ class BaseWorker:
         if self.loads.first_checksum is not None:
             self.loads.first_checksum = self.weights_checksum() if state is None else None
         self.training.drop_gathered_weights()
-        self._end_pass()
+        self._leave_training()
 
     def _replace_state(self, state: State | None) -> None:
         self.connection.gradients.engine.drain()
@@ -196,7 +196,7 @@ class BaseWorker:
         if (scheduled := schedule_in_order(self.plan, self.backward.order)) is None:
             return
         self.drain()
-        state, average = take_kept(self.scheduled, self.connection), self.replica_average
+        state, average = snapshot_keeping_exchanges(self.scheduled, self.connection), self.replica_average
         self.connection.close()
         free_device(self.connection)
         with torch.inference_mode(False):
@@ -206,7 +206,7 @@ class BaseWorker:
         if is_first_process(self.connection.groups.rank, self.checked.parameters):
             logger.info("step %d: %s", self.progress.iterations, scheduled.manifest.trace)
 
-    def stop_for_other_workers(self) -> State:
+    def stop_for_membership_change(self) -> State:
         """Give up the exchanges in flight, and return the state for a `restart` with other workers."""
         connection = self.connection
         if not self.is_step_aborted:
@@ -215,7 +215,9 @@ class BaseWorker:
         connection.groups.abort()
         connection.stop()
         connection.failures.abort_step("the workers change")  # the calls do nothing from now on
-        state = replace(take_dropped(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted)
+        state = replace(
+            snapshot_dropping_exchanges(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted
+        )
         connection.groups.close()
         for source in connection.sources:
             source.parameter.grad = None

@@ -10,10 +10,10 @@ import torch
 from relaxc.base.torch_compat.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.build import native
 from relaxc.model.training_objects import add_momentum_buffers
-from relaxc.worker.connected_plan import ConnectedPlan
+from relaxc.worker.attach_results import ConnectedPlan
 
 
-class StepGradients:
+class GradientVisibility:
     """Decides who sees `.grad` of the parameters during the step of an optimizer."""
 
     def __init__(self, plan: ConnectedPlan) -> None:

@@ -25,9 +25,9 @@ from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
 from relaxc.worker.exchange.gradients import GradientBuckets
-from relaxc.worker.exchange.host_mean import HostMean
+from relaxc.worker.exchange.intra_host_mean import IntraHostMean
+from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.exchange.kernel_calls import BoundBucket
-from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.execution.plan_programs import PlanPrograms
 
 
@@ -141,7 +141,7 @@ class ScheduledPlan:
 class HostConnection:
     """Connects the processes of a host that is one worker."""
 
-    mean: HostMean | SlicedHostMean
+    mean: IntraHostMean | IntraHostSlicedMean
     groups: ProcessGroups
     matching: ProcessGroups | None
     """Connects this process with the matching process of each other host.

@@ -12,7 +12,7 @@ import torch
 from relaxc.build import native
 from relaxc.comm.collectives import average, checksum
 from relaxc.model.training_objects import TrainingObjects
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 
 
 class ReplicatedGradients:

@@ -1,7 +1,7 @@
 """The intra-host reduce-scatter and all-gather, in place in the gradients (plan/schedule/host_slices.py).
 
-As in host_mean.py, a process starts a piece and then completes the piece before it. So double buffering serves all
-pieces, and all processes launch their messages in the same order.
+As in intra_host_mean.py, a process starts a piece and then completes the piece before it. So double buffering serves
+all pieces, and all processes launch their messages in the same order.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class BoundPiece:
             copy_each(self.gradients[part], views)
 
 
-class SlicedHostMean:
+class IntraHostSlicedMean:
     """Runs the pieces on `engine`, which connects the processes of the host. Its buffers are on `device`."""
 
     def __init__(

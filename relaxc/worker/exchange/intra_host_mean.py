@@ -21,7 +21,7 @@ from relaxc.build import native
 from relaxc.model.parameters import views_like
 
 
-class HostMean:
+class IntraHostMean:
     """Runs the all-reduces on `engine`, which connects the processes of the host. Its buffers are on `device`."""
 
     def __init__(

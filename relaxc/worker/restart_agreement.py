@@ -8,7 +8,7 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import gather_over_replica
-from relaxc.worker.lifecycle import BaseWorker
+from relaxc.worker.base_worker import BaseWorker
 
 RESTART_TAG = 17
 """No other message of the group `control` has this tag."""

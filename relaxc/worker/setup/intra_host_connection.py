@@ -15,11 +15,11 @@ from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
 from relaxc.plan.schedule.hosts_as_workers import Placement, Unsupported, unsupported_by_plan
-from relaxc.worker.connected_plan import CheckedModel, HostConnection, ScheduledPlan
-from relaxc.worker.exchange.host_mean import HostMean
-from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
+from relaxc.worker.attach_results import CheckedModel, HostConnection, ScheduledPlan
+from relaxc.worker.exchange.intra_host_mean import IntraHostMean
+from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.setup.argument_checks import AttachOptions
-from relaxc.worker.setup.consistency import prefers_nccl_within_host
+from relaxc.worker.setup.cross_rank_checks import prefers_nccl_within_host
 from relaxc.worker.setup.runtime_objects import make_engine
 
 BUCKETS = 16
@@ -92,13 +92,13 @@ def connect_host(
     engine = make_engine(checked, local, SubgroupFailures(failures, hosts.local), channels.gradients)
     if slices is not None:
         buckets = [bucket.parameters for bucket in scheduled.schedule.gradient_buckets]
-        return HostConnection(SlicedHostMean(engine, checked.device, sources, buckets, slices), local, matching)
+        return HostConnection(IntraHostSlicedMean(engine, checked.device, sources, buckets, slices), local, matching)
     return HostConnection(_host_mean(engine, checked, scheduled, sources), local, matching)
 
 
 def _host_mean(
     engine: native.Engine, checked: CheckedModel, scheduled: ScheduledPlan, sources: Sequence[native.GradientSource]
-) -> HostMean:
+) -> IntraHostMean:
     """Make the mean within a host that has a leader.
 
     If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
@@ -106,7 +106,7 @@ def _host_mean(
     """
     hosts, buckets = scheduled.hosts, host_buckets(scheduled)
     factors = 1 / len(hosts.local), hosts.count / len(hosts.by_rank)
-    return HostMean(
+    return IntraHostMean(
         engine, checked.device, sources, [b.parameters for b in buckets], [factors[b.body] for b in buckets]
     )
 

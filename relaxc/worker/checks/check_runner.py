@@ -1,14 +1,14 @@
-"""Runs the checks of misuse.py and replica_checks.py at the events of the training loop."""
+"""Runs the checks of loop_misuse.py and replica_checks.py at the events of the training loop."""
 
 from __future__ import annotations
 
-from relaxc.worker.checks.misuse import WATCHED_ITERATIONS, StepChecks, first_checks
+from relaxc.worker.attach_results import ConnectedPlan
+from relaxc.worker.checks.loop_misuse import WATCHED_ITERATIONS, StepChecks, first_checks
 from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
-from relaxc.worker.connected_plan import ConnectedPlan
 from relaxc.worker.setup.argument_checks import AttachOptions
 
 
-class LoopChecks:
+class CheckRunner:
     """The checks of one connection. `index` is the index of an optimizer."""
 
     def __init__(self, plan: ConnectedPlan, options: AttachOptions) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.worker.lifecycle import BaseWorker
+from relaxc.worker.base_worker import BaseWorker
 
 
 class Recovery:
@@ -15,9 +15,9 @@ class Recovery:
     """
 
     def between_steps(self, worker: BaseWorker) -> None:
-        """Before an iteration's first training pass. The layer may restart the plan only here and in `finish`."""
+        """Before an iteration's first training pass. The layer may restart the plan only here and in `after_drain`."""
 
-    def agree(self, worker: BaseWorker) -> None:
+    def agree_on_abort(self, worker: BaseWorker) -> None:
         """Abort the step on all processes of this worker, or on none."""
 
     def before_step(self, worker: BaseWorker) -> None:
@@ -32,7 +32,7 @@ class Recovery:
     def before_detach(self) -> None:
         """Before the worker waits for its last exchanges."""
 
-    def finish(self, worker: BaseWorker) -> None:
+    def after_drain(self, worker: BaseWorker) -> None:
         """After the last exchanges. The layer may still restart the plan, to hand its state to other workers."""
 
     def close(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from relaxc.model.parameters import copy_into_weights
-from relaxc.worker.connected_plan import Connection, ScheduledPlan
+from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.state.counters import load_counters
 from relaxc.worker.state.state import WEIGHT, State
 from relaxc.worker.state.tensor_entries import entries
