@@ -278,7 +278,7 @@ class FailureMonitor:
 
     @property
     def is_fault_tolerant(self) -> bool:
-        """Whether the loss of a worker aborts the step instead of ending the run."""
+        """Whether losing a worker aborts the step instead of ending the run."""
         return bool(self._survivable)
 
     @property

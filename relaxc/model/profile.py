@@ -12,7 +12,8 @@ from relaxc.plan.parameters import Parameter, largest_part
 BACKWARD_FRACTION = 2 / 3
 """The backward pass's fraction of the computation, since it has about twice the operations of the forward pass."""
 DIGITS = 9
-"""The fractions in a trace are rounded to these digits, so that the speed of a profile doesn't change its trace."""
+"""The fractions in a trace are rounded to these digits. Otherwise, floating-point errors would give different traces
+for two profiles that differ only in speed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,7 +105,7 @@ class ScheduledPlan:
 
     @property
     def place(self) -> list[int]:
-        """This rank, and then the worker of each rank. A checkpoint is a rank's own if it has the same place."""
+        """[this rank, worker of rank 0, worker of rank 1, ...]. A rank's own checkpoint has the same place."""
         return [self.hosts.rank, *self.workers.by_rank]
 
     @property

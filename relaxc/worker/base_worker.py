@@ -4,7 +4,8 @@ A worker lasts from attach to detach. Each change of its state ends with `restar
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
-    the run has other workers             state = stop_for_membership_change(); restart(state, plan)
+    the set of workers has changed        state = stop_for_membership_change(); restart(state, plan)
+    the buckets take the observed order   restart(None, plan); restart(state)
 
 The set of workers changes only in elastic training.
 """
@@ -56,7 +57,7 @@ class Phase(Enum):
 
 @dataclass
 class Loads:
-    """The loads of the script since the last training pass."""
+    """Records what the script has loaded since the last training pass."""
 
     weights: bool = False
     """Whether the model has loaded a trained parameter."""
@@ -88,7 +89,7 @@ class BaseWorker:
         self.metrics = RunMetrics(plan)
 
     def _start(self, plan: ConnectedPlan, state: State | None) -> None:
-        """Make the objects that last as long as the other workers stay the same, and start the threads."""
+        """Make the objects that last as long as the connection of `plan`, and start the threads."""
         checked, scheduled, connection = self.plan = plan
         training = checked.training
         with torch.no_grad():
@@ -165,7 +166,7 @@ class BaseWorker:
 
         Args:
             state: A snapshot or a saved state. Without `plan`, it must fit the running plan.
-            plan: The same plan, connected with other workers. Without it, the worker keeps its buffers.
+            plan: The same plan, connected anew for other workers or buckets. Without it, the worker keeps its buffers.
         """
         if plan is None:
             self._replace_state(state)

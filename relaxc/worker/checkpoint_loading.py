@@ -1,4 +1,6 @@
-"""Resumes or restarts a plan after the script has loaded a checkpoint. checkpoint_saving.py describes its entries.
+"""Resumes or restarts a plan after the script has loaded a checkpoint.
+
+checkpoint_saving.py describes the checkpoint's entries.
 
 In the first training forward pass after the model or an optimizer was loaded, the workers agree on how to resume:
 

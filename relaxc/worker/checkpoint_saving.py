@@ -4,7 +4,7 @@ The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the 
 from `Progress`. Between two steps, the first optimizer's entry also has:
 
     state       this worker's `State`, with the weights that differ between the workers
-    place       this rank, and then the worker of each rank
+    place       the list [this rank, worker of rank 0, worker of rank 1, ...]
     part        the position of this process within a sharded worker, and the number of these processes
     checksum    the checksum of the weights in the model
 """

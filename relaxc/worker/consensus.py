@@ -1,4 +1,4 @@
-"""Implements the context manager `AttachedPlan.consensus`."""
+"""Temporarily replaces the weights by the average of all workers."""
 
 from __future__ import annotations
 

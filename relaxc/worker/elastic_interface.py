@@ -1,4 +1,4 @@
-"""`Recovery`, the only interface through which a worker knows elastic training."""
+"""Defines the callbacks through which a worker calls elastic training."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from relaxc.worker.base_worker import BaseWorker
 class Recovery:
     """A layer that lets the run go on when another worker is lost.
 
-    With such a layer, the loss of a worker *aborts* the current step instead of raising an error. The step's remaining
+    If a worker is lost under such a layer, the current step is *aborted*, and no error is raised. The step's remaining
     calls do nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
 
-    A worker without a membership has this base class, whose methods do nothing.
+    Outside of elastic training, a worker has this base class, whose methods do nothing.
     """
 
     def between_steps(self, worker: BaseWorker) -> None:

@@ -1,4 +1,4 @@
-"""Restarts a plan on all workers together, after a checkpoint was loaded or an optimizer was replaced."""
+"""Prepares all workers to restart a plan together, after a checkpoint was loaded or an optimizer was replaced."""
 
 from __future__ import annotations
 

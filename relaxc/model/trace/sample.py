@@ -23,7 +23,7 @@ DTYPES = {
 _TENSOR = re.compile(r"\s*([a-z]+\d*)\[([\d,\s]*)\]\s*")
 _FORMS = 'give shapes, such as "f32[8,3,32,32]" or "i64[8,128], bool[8,128]", or package.module:batch'
 _MAX_ELEMENTS = 2**34
-"""A tensor with more elements is taken for a typing mistake."""
+"""A tensor with more elements is assumed to be a typo."""
 
 
 def trace_in_training_mode(model: nn.Module, sample: Any) -> ModelTrace:
@@ -46,7 +46,7 @@ def parse_sample(text: str) -> Sample:
     `f32[8,3,32,32], i64[8]` gives a dtype and a shape for each argument. The tensors hold zeros, since a trace reads no
     values. `package.module:batch` names the arguments, or a function that returns them.
 
-    Raises ModelError: RX0421 where the named object fails, RX0423 where the text has neither form.
+    Raises ModelError: RX0421 if the named object fails, RX0423 if the text has neither form.
     """
     if NAMED.fullmatch(text.strip()):
         return as_sample(_import_sample(text.strip()))
