@@ -1,7 +1,7 @@
 """Runs all benchmarks that need no GPU, one after the other. The exit status is 1 if a run fails.
 
-Each benchmark measures only the runs that its result files lack. Run it on a quiet machine: other programs can change
-the measured ratios by a tenth.
+Each benchmark measures only the runs that its result files lack. Run the benchmarks on a quiet machine: other programs
+can change the measured ratios by 10 %.
 """
 
 import argparse

@@ -1,7 +1,7 @@
-"""Trains the specs that the guides describe but don't recommend, on real workers and without tuning.
+"""Measures the statistical efficiency of specs outside the recommended set.
 
-It measures only the runs that other_specs.jsonl lacks, or whose program has changed. The asynchronous specs need root
-or user namespaces.
+The specs train on real workers, without tuning. Only the runs that other_specs.jsonl lacks, or whose program has
+changed, are measured. The asynchronous specs need root or user namespaces.
 """
 
 import argparse
@@ -38,7 +38,7 @@ SLOW_LINK = "20Mbps, 25ms"
 
 
 class Run(NamedTuple):
-    """One training. `spec` is as `relaxc.compile` takes it, or ALONE for one worker."""
+    """One training run. `spec` is as `relaxc.compile` takes it, or ALONE for one worker."""
 
     spec: str
     task: str = "gpt"
