@@ -56,9 +56,12 @@ class Compilation(NamedTuple):
         if self.trace is None:
             return
         yield str(self.trace)
+        if self.trace.failure:
+            yield "relaxc.DistributedDataParallel will trace the model again, with its first batch"
+            return
         with_gradient = {name for name, use in self.trace.weights.items() if use.ready is not None}
         without = [p.name for p in self.parameters or () if p.name not in with_gradient]
-        if without and not self.trace.failure:
+        if without:
             more = f" and {len(without) - LISTED} more" if len(without) > LISTED else ""
             yield f"without a gradient: {', '.join(without[:LISTED])}{more}"
 
@@ -92,7 +95,9 @@ def compile_plan(
         parameters = read_parameters(model, needs_data=False, trace=trace).parameters
     elif sample is not None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
-    return Compilation(build(checked, settings, name, parameters, trace=trace, targets=targets), parameters, trace)
+    # The sample may be the cause of a failure. If the plan has no trace, the wrapper traces the first batch.
+    saved_trace = None if trace is None or trace.failure else trace
+    return Compilation(build(checked, settings, name, parameters, saved_trace, targets), parameters, trace)
 
 
 def build(

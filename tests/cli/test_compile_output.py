@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from relaxc.base.resources import is_plan
+from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
 
 MODEL = """
@@ -52,6 +53,14 @@ def test_the_kernels_the_bytes_the_transport_and_the_embedding_are_named(
     assert re.search(rf"\n  kernels: +{kernels}.*\n  sends: +{sends}.*\n  transport: {transport}", out), out
     (folder,) = re.findall(r'\n  model = relaxc.DistributedDataParallel\(model, spec="(.*)"\)\n$', out)
     assert is_plan(folder) and "bucket" not in out
+
+
+def test_a_wrong_sample_leaves_the_trace_to_the_first_batch(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("small_model.py").write_text("import torch\nmodel = lambda: torch.nn.Linear(8, 1)")
+    assert status(["compile", "allreduce", "--model", "small_model:model", "--sample", "f32[4,9]", "-o", "plan"]) == 0
+    out = capsys.readouterr().out
+    assert "torch.export has failed" in out and "will trace the model again" in out
+    assert read_plan(Path("plan")).trace is None
 
 
 @pytest.mark.slow
