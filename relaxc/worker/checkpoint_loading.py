@@ -94,7 +94,7 @@ def _has_changed_initial_weights(worker: BaseWorker) -> bool:
 def _take_progress(worker: BaseWorker, saved: Saved) -> None:
     if saved:
         worker.progress.iterations = saved["iterations"]
-        worker.progress.last_due = dict(saved["last_due"])
+        worker.progress.last_due = dict(saved.get("last_due", {}))
 
 
 def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call: str) -> None:
