@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from forked_python import forked_python
 from torchrun import start_command
-from waiting import HANG
+from waiting import HANG, until
 from worker_processes import exists
 
 pytestmark = pytest.mark.slow
@@ -41,6 +41,15 @@ def test_a_signal_ends_the_fork(number: int) -> None:
         process.send_signal(number)
         assert process.wait(HANG) != 0
     assert not exists(fork)
+
+
+def test_a_killed_server_is_replaced() -> None:
+    """The import of `this` gives the test a server of its own. The fork's parent is in the server's process group."""
+    python = [*forked_python("this"), "-c"]
+    kills = "import os; print(server := os.getpgid(os.getppid())); os.killpg(server, 9)"
+    killed = subprocess.run([*python, kills], capture_output=True, text=True, timeout=HANG, check=False)
+    until(lambda: not Path(f"/proc/{int(killed.stdout)}/fd/0").exists())
+    subprocess.run([*python, ""], timeout=HANG, check=True)
 
 
 def test_a_failed_import_is_reported() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
@@ -11,7 +12,6 @@ from pathlib import Path
 
 import pytest
 from folders import DDP_SCRIPTS, ROOT
-from forked_python import search_path
 from ports import free_port
 from torchrun import output_of
 from torchrun import start as start_python
@@ -42,7 +42,7 @@ def start(hosts: Hosts, host: int, spec: str | None, folder: Path) -> subprocess
     if spec is not None:
         command = command.replace("relaxc run --", f"relaxc run --spec {spec} --")
     environment = {
-        "PATH": search_path(), "OMP_NUM_THREADS": "1",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1",
         "PET_LOCAL_ADDR": hosts.address(host),  # the emulated hosts have one name
         "PET_RDZV_CONF": f"is_host={int(host == 2)},last_call_timeout=1",
     }  # fmt: skip

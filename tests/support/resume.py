@@ -61,10 +61,15 @@ def read_hashes(config: pytest.Config) -> Hashes:
         return Hashes(uuid.uuid4().hex, {})  # Outside of a checkout a change can't be seen, so each run starts anew.
     files = [name for name in sorted(names.split("\0")) if (config.rootpath / name).is_file()]
     code = {name: hashlib.sha256((config.rootpath / name).read_bytes()).hexdigest() for name in files}
-    pages = {name: code.pop(name) for name in files if name.endswith(".md") or name.startswith("docs/images/")}
+    pages = {name: code.pop(name) for name in files if _is_page(name)}
     tests = {name: code.pop(name) for name in files if Path(name).match("test_*.py")}
     test_files = {name: _hash_of(own, _pages_read_by(name, config.rootpath, pages)) for name, own in tests.items()}
     return Hashes(_hash_of(code), test_files)
+
+
+def _is_page(name: str) -> bool:
+    """Whether the file is only documentation. errors.md is not, since `relaxc explain` reads it."""
+    return (name.endswith(".md") or name.startswith("docs/images/")) and name != "docs/reference/errors.md"
 
 
 def _pages_read_by(test_file: str, root: Path, pages: dict[str, str]) -> dict[str, str]:

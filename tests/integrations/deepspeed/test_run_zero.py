@@ -80,7 +80,8 @@ def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: st
 
 @pytest.mark.slow
 def test_a_checkpoint_has_one_writer_for_each_file_and_resumes() -> None:
-    check_checkpoint(run(EXACT, *QUICK)["save_3_adam"])
+    check_checkpoint(found := run(EXACT, *QUICK)["save_3_adam"])
+    assert "attached allreduce" in found["log"]
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 from contextlib import suppress
-from multiprocessing.connection import Connection, Listener
+from multiprocessing.connection import Connection, Listener, wait
 from pathlib import Path
 
 import pytest
@@ -65,7 +65,11 @@ class Dispatcher:
         # The patches of DeepSpeed also depend on --shards.
         is_patched = str(STARTUP) in environment.get("PYTHONPATH", "")
         key = (is_patched, PREDICT in environment, bool(imports and environment.get(SHARDS)), *imports)
-        server = self._servers.pop(key, None) or self._start_server(imports, environment)
+        server = self._servers.pop(key, None)
+        if server is None or wait(
+            [server], 0
+        ):  # A server writes nothing, so a readable socket means that it has ended.
+            server = self._start_server(imports, environment)
         self._servers[key] = server
         if len(self._servers) > MAX_SERVERS:
             self._servers.pop(next(iter(self._servers))).close()
