@@ -80,7 +80,7 @@ def with_failing_start(rank: int, workers: int, function: str, seconds: float) -
         ("autotune.model.start_worker", 0.1),
         ("comm.process_groups.connect", HANG),
         ("comm.group_addresses._open_connections", 0.5),
-        pytest.param("worker.setup.steps.make_engine", HANG, marks=SLOW),
+        pytest.param("worker.setup.attach_sequence.make_engine", HANG, marks=SLOW),
     ],
 )
 def test_a_failure_to_connect_stops_autotuning_with_one_line(pool: Pool, function: str, seconds: float) -> None:
@@ -95,7 +95,7 @@ def with_failing_second_plan(rank: int, workers: int) -> list[str]:
         optimizer = loops.sgd(model)
         plans = train(model, optimizer, link, 30)
         link.wait = 10 * SLOW_LINK
-        with failing(rank, "worker.setup.steps.make_engine"):
+        with failing(rank, "worker.setup.attach_sequence.make_engine"):
             plans += train(model, optimizer, link, 40)
         assert in_order(plans) == [TORCH, "four_bits"] and model.is_attached, link.lines
     assert_equal_on_all_ranks(model.parameters())
