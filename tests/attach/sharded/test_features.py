@@ -19,7 +19,6 @@ from torch.distributed.tensor.parallel import (
     SequenceParallel,
     parallelize_module,
 )
-from waiting import HANG
 
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.errors import ModelError
@@ -230,30 +229,28 @@ def test_tensor_parallelism_below_fully_shard(pool: Pool) -> None:
     pool.run(tensor_parallelism_below, 4)
 
 
-def library(_rank: int, _workers: int, names: list[str]) -> list[str]:
-    """Train with each spec of the library. Return those that a sharded model can't have."""
-    mesh, refused = sharded.make_mesh(), []
-    for name in names:
-        model = sharded.make(Setting(), mesh["shard"])[0]
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        try:
-            relaxed = loops.plan(name).attach(model, optimizer, group=mesh["replicate"])
-        except ModelError as error:
-            refused.append(f"{name} {error.code}")
-            continue
-        for iteration in range(5):
-            sharded.ordinary_step(model, optimizer, iteration, relaxed)
-        with relaxed.consensus():
-            same_replicas(model)
-        relaxed.detach()
-        assert all(bool(w.isfinite().all()) for w in sharded.full_weights(model)), name
-    return refused
+def refusal_of(_rank: int, _workers: int, name: str) -> str | None:
+    """Train with a spec of the library. Return the code of the error if a sharded model can't have this spec."""
+    mesh = sharded.make_mesh()
+    model = sharded.make(Setting(), mesh["shard"])[0]
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    try:
+        relaxed = loops.plan(name).attach(model, optimizer, group=mesh["replicate"])
+    except ModelError as error:
+        return error.code
+    for iteration in range(5):
+        sharded.ordinary_step(model, optimizer, iteration, relaxed)
+    with relaxed.consensus():
+        same_replicas(model)
+    relaxed.detach()
+    assert all(bool(w.isfinite().all()) for w in sharded.full_weights(model))
+    return None
 
 
 ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit")
+REFUSED = {"dgc": "RX0426", "dion": "RX0426"} | dict.fromkeys(ASYNCHRONOUS, "RX0427")
 
 
-def test_the_library(pool: Pool) -> None:
-    names = sorted(path.stem for path in (ROOT / "specs").glob("*.relax"))
-    refused = sorted(["dgc RX0426", "dion RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])
-    assert pool.run(library, 4, names, timeout=3 * HANG) == [refused] * 4
+@pytest.mark.parametrize("name", sorted(path.stem for path in (ROOT / "specs").glob("*.relax")))
+def test_the_library(pool: Pool, name: str) -> None:
+    assert pool.run(refusal_of, 4, name) == [REFUSED.get(name)] * 4
