@@ -74,11 +74,17 @@ def update_golden(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture(scope="session")
-def pool() -> Iterator[Pool]:
-    """Real workers, started once for all tests that train."""
+def pool_of_session() -> Iterator[Pool]:
     workers = Pool()
     yield workers
     workers.close()
+
+
+@pytest.fixture(scope="module")
+def pool(pool_of_session: Pool) -> Iterator[Pool]:
+    """Real workers, which all tests that train share."""
+    yield pool_of_session
+    pool_of_session.close_if_threads_have_leaked()
 
 
 @pytest.fixture

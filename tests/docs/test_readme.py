@@ -62,6 +62,7 @@ def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
     return 100 * (stats["bytes_sent"] - stats["control_bytes"]) / of_ddp
 
 
+@pytest.mark.optimized
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", ranking.RECOMMENDED)  # The fraction of `low_rank` depends on GPT-2's shapes.
 def test_workers_send_the_bytes_of_a_recommended_spec(spec: str, pool: Pool) -> None:

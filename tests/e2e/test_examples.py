@@ -91,7 +91,9 @@ def test_an_example_prints_a_command_that_runs_it(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.every_case
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.optimized if name == "fine_tune" else ()) for name in SCRIPTS]
+)
 def test_an_example_trains_with_its_printed_commands(name: str) -> None:
     if name == "fine_tune":
         skip_without_model("distilbert/distilgpt2")

@@ -23,8 +23,6 @@ from relaxc.build.runtime_library import build_runtime
 from relaxc.predict.cost_model import CANDIDATES
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
-pytestmark = pytest.mark.optimized  # The autotuner times the kernels.
-
 SCRIPT = DDP_SCRIPTS / "until_kept.py"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
@@ -52,6 +50,7 @@ def run_command_of_readme(link: str, awaited: str, options: str = "", **variable
     return output
 
 
+@pytest.mark.optimized
 @pytest.mark.slow
 def test_the_command_of_the_readme_switches_to_a_plan_and_keeps_it() -> None:
     build_runtime()  # With an empty cache, the run would train for minutes meanwhile.
@@ -59,6 +58,7 @@ def test_the_command_of_the_readme_switches_to_a_plan_and_keeps_it() -> None:
     assert re.search(r"steps \d+ to \d+: \w+_bits, .*\n.* have sent .* instead of", output), output
 
 
+@pytest.mark.optimized
 @pytest.mark.slow
 def test_with_a_warm_cache_and_slow_steps_the_run_switches_after_two_steps() -> None:
     build_default_plans()

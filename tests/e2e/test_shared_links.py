@@ -69,6 +69,7 @@ for port, layout in enumerate(layouts, 29600):
 """
 
 
+@pytest.mark.optimized
 @pytest.mark.slow
 def test_a_host_sends_the_bytes_of_one_worker() -> None:
     for spec in SPECS:

@@ -23,6 +23,10 @@ from typing import Any, NoReturn
 
 from waiting import HANG
 
+from relaxc.build.compiler import OPTIMIZE
+
+MAX_IDLE_THREADS = 12
+"""A Gloo group that a task has left behind has three threads, and one of them wakes up a hundred times a second."""
 FORK_SERVER = mp.get_context("forkserver")
 FORK_SERVER.set_forkserver_preload(["preloaded"])
 
@@ -66,7 +70,7 @@ class Pool:
         store = self._folder / str(next(self._count))
         where = (inspect.getsourcefile(function), function.__qualname__)
         for rank in range(workers):
-            self._send(rank, (rank, workers, str(store), where, arguments, failing))
+            self._send(rank, (rank, workers, str(store), where, arguments, failing, os.environ.get(OPTIMIZE, "1")))
         answers = []
         for rank in range(workers - failing):
             connection = self._workers[rank][1]
@@ -122,6 +126,12 @@ class Pool:
             there.close()
             self._workers.append((process, here))
 
+    def close_if_threads_have_leaked(self) -> None:
+        """End all workers if one of them has many threads. The next task gets new workers."""
+        threads = (Path(f"/proc/{process.pid}/task").glob("*") for process, _connection in self._workers)
+        if any(len(list(each)) > MAX_IDLE_THREADS for each in threads):
+            self.close()
+
     def close(self) -> None:
         for process, connection in self._workers:
             connection.close()
@@ -151,11 +161,12 @@ def serve(connection: Any, folder: Path) -> None:
 
 
 def _answer(
-    rank: int, workers: int, store: str, where: tuple[str, str], arguments: tuple[Any, ...], failing: int
+    rank: int, workers: int, store: str, where: tuple[str, str], arguments: tuple[Any, ...], failing: int, optimize: str
 ) -> tuple[bool, Any]:
     import torch
     import torch.distributed as dist
 
+    os.environ[OPTIMIZE] = optimize
     try:
         function = _function(*where)
         torch.default_generator.manual_seed(1234)  # torch.manual_seed formats a traceback for each kind of device

@@ -73,6 +73,7 @@ def held_out_loss(rank: int, _workers: int, name: str, spec: str, steps: int, se
     return task.problem.held_out_loss(model)
 
 
+@pytest.mark.optimized
 @pytest.mark.parametrize("name", LOOPS)
 def test_the_loop_is_within_the_range_of_efficiencies_of_late_updates(pool: Pool, name: str) -> None:
     def total_loss(spec: str, steps: int) -> float:
