@@ -10,6 +10,7 @@ import loops
 import pytest
 import torch
 from cases import one_in
+from families import FAMILIES
 from log_lines import warned
 from pool import Pool
 from torch import nn
@@ -217,6 +218,25 @@ def counted(rank: int, workers: int, dtype: torch.dtype) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_tensors_that_differ_are_sent_once_in_their_own_type(pool: Pool, dtype: torch.dtype) -> None:
     pool.run(counted, 3, dtype)
+
+
+def after_a_skip(rank: int, _workers: int) -> None:
+    """Rank 1 skips a step, and so keeps the last average. Rank 0 frees it in a step that changes no weight."""
+    model, optimizer, relaxed = trained(FAMILIES["local"], rank, 1)
+    with relaxed.consensus():
+        average = loops.weights(model)
+    optimizer.param_groups[0]["lr"] = 0.0
+    (loops.loss(model, loops.batch(rank, 1)) * (torch.nan if rank else 1)).backward()
+    if rank == 0:
+        optimizer.step()
+    optimizer.zero_grad()
+    with relaxed.consensus():
+        loops.same(loops.weights(model), average)
+    relaxed.detach()
+
+
+def test_all_workers_average_again_if_only_some_have_kept_the_average(pool: Pool) -> None:
+    pool.run(after_a_skip, 2)
 
 
 # --- writes within the block
