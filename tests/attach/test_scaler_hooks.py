@@ -86,14 +86,15 @@ def test_a_detached_scaler_has_its_original_attributes() -> None:
     assert not {"step", "update"} & set(vars(loop.scaler))
 
 
-def test_the_loop_leaves_out_the_step_of_the_last_optimizer() -> None:
+@pytest.mark.parametrize("call", ["step", "unscale_"], ids=["the scaler skips it", "the loop leaves it out"])
+def test_a_skipped_step_is_reported_for_its_own_optimizer(call: str) -> None:
     weights = [torch.nn.Parameter(torch.ones(())) for _ in range(2)]
     first, second = (torch.optim.SGD([weight], 0.1) for weight in weights)
     scaler, skipped = torch.amp.GradScaler("cpu"), []
     ScalerHooks(scaler, [first, second], skipped.append, must_see_all_skips=has_fused_unscaling)
     scaler.scale(weights[0] + weights[1] * torch.inf).backward()
     scaler.step(first)
-    scaler.unscale_(second)
+    getattr(scaler, call)(second)
     scaler.update()
     assert skipped == [1]
 
