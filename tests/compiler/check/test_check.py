@@ -163,6 +163,8 @@ def test_invalid_settings(settings: dict[str, str], code: str, place: str) -> No
         ('name == "a"', '"a"'),
         ('"a" != name', 'not "a"'),
         ("2 > ndim", "ndim < 2"),
+        ("2 < ndim", "ndim > 2"),
+        ("4096 >= numel", "numel <= 4096"),
         ("1024 <= numel and not ndim == 1", "numel >= 1024 and not ndim == 1"),
         ("bf16 == dtype", "dtype == bf16"),
     ],
