@@ -7,6 +7,7 @@ import torch
 
 from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import MOST_STEPS, StepReport, merge, steps_until_read, steps_until_report
+from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
 from relaxc.autotune.traffic import ExchangeSize
 
@@ -63,6 +64,16 @@ def test_an_occasional_evaluation_and_a_slow_first_step_do_not_count() -> None:
 def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
     times = typical_step([StepSample(8, 4, 4.0, [0.5, 0.5], in_flight=3.0, overlap=2.0)])
     assert times == TypicalStep(step=1.0, waiting=0.25, link=0.75, overlap=0.5, steps=4)
+
+
+def test_a_sample_that_is_unread_at_a_switch_of_plans_does_not_count_for_the_new_plan() -> None:
+    """On a GPU, the timer can read a sample only some steps after its end."""
+    timer = StepTimer(torch.device("cpu"))
+    for number in (1, 2):
+        timer.restart()
+        timer.begin_sample(workers=[])
+        timer.end_sample(number, steps=1, workers=[])
+    assert [sample.number for sample in timer.samples()] == [2]
 
 
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
