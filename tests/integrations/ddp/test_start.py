@@ -41,6 +41,19 @@ def test_a_buffer_may_be_a_conjugate_view(pool: Pool) -> None:
     pool.run(with_conjugate_buffer, 2)
 
 
+def with_ignored_buffer(rank: int, _workers: int) -> None:
+    module = loops.mlp(seed=rank)
+    module.register_buffer("own", torch.tensor(rank))
+    relaxc.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ["own"])
+    relaxc.DistributedDataParallel(module)
+    assert torch.equal(module[0].weight, loops.mlp(seed=0)[0].weight)
+    assert module.own == rank
+
+
+def test_a_buffer_that_ddp_is_told_to_ignore_keeps_its_value(pool: Pool) -> None:
+    pool.run(with_ignored_buffer, 2)
+
+
 def restart(rank: int, workers: int) -> None:
     """Attach twice under the same keys. The second time, rank 1 comes after rank 0 has read the old key of rank 1."""
     store, socket = dist.distributed_c10d._get_default_store(), own_socket()
