@@ -197,6 +197,22 @@ def test_the_class_of_ddp_keeps_its_signature_and_gets_only_one_new_name() -> No
     assert set(changed) ^ set(own) == {"relaxed"}
 
 
+BUILTIN_HOOK = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+model(torch.full((1,), 1.0001)).backward()
+assert model.module.weight.grad.item() == 1, "the hook rounds to float16"
+"""
+
+
+def test_a_script_may_register_a_builtin_hook_of_ddp() -> None:
+    Path("train.py").write_text(BUILTIN_HOOK)
+    assert status(["run", "--", *on_two_workers("train.py")]) == 0
+
+
 def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):  # the second run finds the plan in the cache
         assert status(["run", "--spec", "four_bits", "--", "printenv", "RELAXC_SPEC"]) == 0
