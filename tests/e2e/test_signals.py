@@ -79,19 +79,14 @@ def started(command: Sequence[str]) -> Iterator[Job]:
     ("prefix", "command", "name", "to_group"),
     [
         ("nested", "own session", "SIGTERM", False),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in [
-                *((prefix, "shell", "SIGTERM", False) for prefix in PREFIXES),
-                ("run", "own session", "SIGTERM", True),
-                ("run", "own session", "SIGINT", True),  # The shell lets its background job ignore SIGINT.
-                ("run", "own session", "SIGHUP", False),
-                ("hosts", "own session", "SIGINT", True),
-                ("hosts", "own session", "SIGHUP", True),
-                ("nested", "plain", "SIGTERM", True),
-                ("nested", "own session", "SIGINT", False),
-            ]
-        ),
+        *((prefix, "shell", "SIGTERM", False) for prefix in PREFIXES),
+        ("run", "own session", "SIGTERM", True),
+        ("run", "own session", "SIGINT", True),  # The shell lets its background job ignore SIGINT.
+        ("run", "own session", "SIGHUP", False),
+        ("hosts", "own session", "SIGINT", True),
+        ("hosts", "own session", "SIGHUP", True),
+        ("nested", "plain", "SIGTERM", True),
+        ("nested", "own session", "SIGINT", False),
     ],
 )
 def test_all_processes_have_ended_when_relaxc_ends(prefix: str, command: str, name: str, to_group: bool) -> None:

@@ -77,7 +77,7 @@ def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("signal", [SIGKILL, pytest.param(SIGSTOP, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("signal", [SIGKILL, SIGSTOP])
 def test_a_run_whose_workers_were_all_lost_waits_for_a_checkpoint(run: Run, signal: int, tmp_path: Path) -> None:
     """The workers are lost right after the first iteration. Stopped workers are silent, as preempted hosts are."""
     run.job |= {"spec": "exact", "min_workers": 1}
