@@ -66,10 +66,9 @@ def check_checkpoint(found: dict[str, Any]) -> None:
     assert not found["needs_relaxc"]
 
 
-# --- the basics, in one launch
+# --- one launch for `make test`
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", QUICK[1:4])
 def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: str) -> None:
     found = run(EXACT, *QUICK)
@@ -78,20 +77,17 @@ def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: st
     assert found[case]["output"].count(f"{RULE} `engine.optimizer.dp_process_group`") == 1
 
 
-@pytest.mark.slow
 def test_a_checkpoint_has_one_writer_for_each_file_and_resumes() -> None:
     check_checkpoint(found := run(EXACT, *QUICK)["save_3_adam"])
     assert "attached allreduce" in found["log"]
 
 
-@pytest.mark.slow
 def test_a_save_of_stage_3_sends_no_weights_between_the_hosts() -> None:
     """Between the hosts, DeepSpeed only compares a hash of the checkpoint's tag."""
     found = run(EXACT, *QUICK)["export_3"]
     assert found["between_hosts"] < 200 < found["within_host"]
 
 
-@pytest.mark.slow
 def test_zero_plus_plus_is_refused() -> None:
     assert re.match(r"RX0495: .* uses ZeRO\+\+", run(EXACT, *QUICK)["train_3_plusplus"]["error"])
 
