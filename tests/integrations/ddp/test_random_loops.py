@@ -17,7 +17,7 @@ import loops
 import pytest
 import torch
 from autotuning import FAST_LINK, SLOW_LINK, in_order
-from cases import one_in, short_or_full
+from cases import round_robin, short_or_full
 from pool import Pool
 from simulated_link import TORCH, Link, simulated_link
 from torch import nn
@@ -320,9 +320,9 @@ def same_bits(rank: int, _workers: int, seed: int) -> None:
     found.detach()
 
 
-def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    for seed in range(short_or_full(4, 100)):  # Each loop is a task, since the pool limits the time of a task.
-        pool.run(same_bits, 2, seed)
+@pytest.mark.parametrize("seed", range(short_or_full(4, 100)))
+def test_allreduce_has_the_bits_of_ddp(pool: Pool, seed: int) -> None:
+    pool.run(same_bits, 2, seed)
 
 
 def applied_once(rank: int, workers: int, spec: str, seed: int) -> None:
@@ -350,20 +350,19 @@ LOCAL = ["late_updates", ROUNDS]
 APPLIED_ONCE = ["four_bits", "compress=4bit,delay=1", *LOCAL]
 
 
-@pytest.mark.parametrize(("number", "spec"), one_in(2, list(enumerate(APPLIED_ONCE))))
-def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
-    count = short_or_full(2, 30)
-    for seed in range(number * count, (number + 1) * count):
-        pool.run(applied_once, 2, spec, seed)
+@pytest.mark.parametrize(("seed", "spec"), round_robin(range(short_or_full(4, 120)), APPLIED_ONCE))
+def test_each_gradient_is_applied_as_with_ddp(pool: Pool, seed: int, spec: str) -> None:
+    pool.run(applied_once, 2, spec, seed)
+
+
+PARTLY_LATE = loops.partly_late("heads.0.*")
 
 
 @pytest.mark.slow
-def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
+@pytest.mark.parametrize("seed", [seed for seed in range(30) if not draw_loop(seed, PARTLY_LATE).overflows])
+def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool, seed: int) -> None:
     """An overflow skips a second step with such a spec (language.md), so loops with an overflow are left out."""
-    spec = loops.partly_late("heads.0.*")
-    for seed in range(short_or_full(2, 30)):
-        if not draw_loop(seed, spec).overflows:
-            pool.run(applied_once, 2, spec, seed)
+    pool.run(applied_once, 2, PARTLY_LATE, seed)
 
 
 # --- automatic mode
@@ -438,10 +437,8 @@ def across_switches(rank: int, workers: int, kind: str, seed: int) -> None:
     assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
 
 
-@pytest.mark.parametrize(("number", "kind"), one_in(5, list(enumerate(DDP_OPTIONS))))
+@pytest.mark.parametrize(("seed", "kind"), round_robin(range(short_or_full(2, 50)), list(DDP_OPTIONS)))
 def test_in_automatic_mode_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
-    pool: Pool, number: int, kind: str
+    pool: Pool, seed: int, kind: str
 ) -> None:
-    count = short_or_full(2, 10)
-    for seed in range(number * count, (number + 1) * count):
-        pool.run(across_switches, 2, kind, seed)
+    pool.run(across_switches, 2, kind, seed)
