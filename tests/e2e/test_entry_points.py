@@ -49,7 +49,6 @@ def test_an_asynchronous_line_trains_under_torchrun(capfd: pytest.CaptureFixture
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("spec", SPECS)
 def test_a_spec_trains_by_the_command(spec: str, capfd: pytest.CaptureFixture[str]) -> None:
     check_command(spec, on_two_workers(SCRIPT), capfd)

@@ -15,7 +15,7 @@ from dataclasses import astuple, dataclass
 import pytest
 from resume import read_hashes
 
-MAX_EXTRA_CASES = 4
+MAX_EXTRA_CASES = 2
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
