@@ -14,6 +14,7 @@ from relaxc.base.torch_compat.objects import has_scaled
 from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, local_shard
 from relaxc.errors import ModelError
 from relaxc.model.parameters import ModelParameters, is_plain
+from relaxc.model.weight_decay import EFFECTIVE_WEIGHT_DECAY, effective_weight_decay
 from relaxc.plan.enums import OperationKind
 from relaxc.plan.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
 from relaxc.plan.parameters import elements_before
@@ -96,6 +97,12 @@ def _items_of(value: Any) -> list[Any]:
     return list(value) if type(value) in (list, tuple) else [value]
 
 
+def owner_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> torch.optim.Optimizer:
+    """Return the optimizer that updates a parameter group: `optimizer` itself, or the innermost one that it wraps."""
+    owners = (inner for inner in inner_optimizers(optimizer) if any(each is group for each in inner.param_groups))
+    return [optimizer, *owners][-1]
+
+
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the parameters of all groups of an optimizer, in order."""
     return [p for group in optimizer.param_groups for p in group["params"]]
@@ -123,11 +130,10 @@ def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, A
 def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
     """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
     if name == "is_adaptive":
-        return float(not isinstance(optimizer, torch.optim.SGD))
-    if name == "effective_weight_decay" and isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:
-        # SGD adds the decay to the gradient, so the momentum applies it again in later steps.
-        return float(group["weight_decay"] * (1 - group["dampening"]) / (1 - group["momentum"]))
-    value = (group.get("weight_decay") or 0) if name in ("weight_decay", "effective_weight_decay") else group.get(name)
+        return float(not isinstance(owner_of(optimizer, group), torch.optim.SGD))
+    if name == EFFECTIVE_WEIGHT_DECAY:
+        return effective_weight_decay(owner_of(optimizer, group), group) or 0.0
+    value = (group.get(name) or 0) if name == "weight_decay" else group.get(name)
     return float(value) if isinstance(value, NUMBER) else None
 
 

@@ -6,9 +6,10 @@ be a whole replica of a sharded model. The optimizers must suit the model and th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -22,9 +23,10 @@ from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, has_replicas
 from relaxc.comm.collectives import checksums
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
-from relaxc.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
+from relaxc.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, owner_of, parameters_of
+from relaxc.model.weight_decay import EFFECTIVE_WEIGHT_DECAY, effective_weight_decay, unknown_decay_warning
 from relaxc.plan.enums import WHOLE, ExchangeKind
-from relaxc.plan.manifest import Manifest, ModelTrace, ProgramPlan
+from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import assign
 from relaxc.plan.topology.registry import has_dynamic_pairs
 from relaxc.plan.topology.topology import from_plain
@@ -234,22 +236,39 @@ def check_optimizers(
                 f"{name} has no parameter that the model trains",
                 "create the optimizer after the last change of the model, from model.parameters()",
             )
-    return momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
+    groups_of = partial(_groups_of_bodies, manifest, model, optimizers)
+    return [
+        *momentum_warnings(groups_of(lambda body: body.compensates_delay)),
+        *_weight_decay_warnings(groups_of(_reads_weight_decay)),
+    ]
 
 
-def _groups_with_prediction(
-    manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
+def _reads_weight_decay(body: BodyPlan) -> bool:
+    return body.program is not None and EFFECTIVE_WEIGHT_DECAY in body.program.settings.values()
+
+
+def _weight_decay_warnings(groups: Iterable[tuple[torch.optim.Optimizer, dict[str, Any]]]) -> list[str]:
+    owned = ((owner_of(optimizer, group), group) for optimizer, group in groups)
+    unknown = (owner for owner, group in owned if effective_weight_decay(owner, group) is None)
+    return list(dict.fromkeys(map(unknown_decay_warning, unknown)))
+
+
+def _groups_of_bodies(
+    manifest: Manifest,
+    model: ModelParameters,
+    optimizers: Sequence[torch.optim.Optimizer],
+    matches: Callable[[BodyPlan], bool],
 ) -> list[tuple[torch.optim.Optimizer, dict[str, Any]]]:
-    """Return the parameter groups that have a parameter with a compensated delay, each with its optimizer."""
+    """Return the parameter groups that have a parameter whose body `matches`, each with its optimizer."""
     bodies = manifest.bodies
     indices = assign([body.selector for body in bodies], model.parameters)
-    predicted = {
+    governed = {
         id(tensor)
         for tensor, index in zip(model.tensors, indices, strict=True)
-        if index is not None and bodies[index].compensates_delay
+        if index is not None and matches(bodies[index])
     }
     groups = [(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups]
-    return [(optimizer, group) for optimizer, group in groups if not predicted.isdisjoint(map(id, group["params"]))]
+    return [(optimizer, group) for optimizer, group in groups if not governed.isdisjoint(map(id, group["params"]))]
 
 
 def _is_freed(parameter: torch.Tensor) -> bool:

@@ -1,0 +1,43 @@
+"""Tells how much of a weight an optimizer's step removes. A program reads it as `optimizer.effective_weight_decay`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+EFFECTIVE_WEIGHT_DECAY = "effective_weight_decay"
+DECOUPLED = re.compile(r"(Paged)?(AdamW|Lion|Muon)(\d+bit|Fp8)?")
+"""The names of the classes, in any library, whose step removes the fraction `lr * weight_decay` of each weight."""
+
+
+def effective_weight_decay(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float | None:
+    """Return the fraction of a weight that a step removes, divided by `lr`, or None if it is unknown.
+
+    It is unknown if the optimizer normalizes the decay with the gradient, as Adam does, or has a step size of its own,
+    as Prodigy does. The script may state it in the parameter group.
+    """
+    if EFFECTIVE_WEIGHT_DECAY in group:
+        return float(group[EFFECTIVE_WEIGHT_DECAY])
+    decay = float(group.get("weight_decay") or 0)
+    if isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:
+        # SGD adds the decay to the gradient, so the momentum applies it again in later steps.
+        return float(decay * (1 - group["dampening"]) / (1 - group["momentum"]))
+    return decay if not decay or _is_decoupled(optimizer, group) else None
+
+
+def _is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
+    kind = type(optimizer)  # A subclass may scale the step of its base class.
+    if kind.__module__.startswith("torch.optim") and group.get("decoupled_weight_decay"):
+        return True
+    return kind in (torch.optim.SGD, torch.optim.Adafactor) or DECOUPLED.fullmatch(kind.__name__) is not None
+
+
+def unknown_decay_warning(optimizer: torch.optim.Optimizer) -> str:
+    return (
+        f"relaxc doesn't know how {type(optimizer).__name__} applies its weight decay, so the spec scales the decay up "
+        "with the rest of each step, and the weights decay faster than with DDP. If a step removes the fraction lr * x "
+        f'of each weight, set "{EFFECTIVE_WEIGHT_DECAY}" to x in the parameter groups. Otherwise lower the weight decay'
+    )
