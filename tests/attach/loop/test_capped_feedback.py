@@ -63,6 +63,31 @@ def test_the_cap_holds_across_an_overflow_and_changes_of_the_loss_scale(pool: Po
     assert pool.run(large_steps, workers, spec, True) == [sorted([*SPIKES, SPIKES[0] + 1])] * workers
 
 
+def two_models_loss(rank: int, _workers: int, spec: str) -> list[float]:
+    """Train two models with a GradScaler each, as a GAN does. Return their losses. Each scaler meets an overflow."""
+    torch.manual_seed(0)
+    models = [wrapped(nn.Linear(WIDTH, 4), spec) for _ in range(2)]
+    optimizers = [torch.optim.Adam(model.parameters(), lr=2e-2) for model in models]
+    scalers = [torch.amp.GradScaler("cpu", init_scale=scale, growth_interval=4) for scale in (1.0, 2.0**16)]
+    torch.manual_seed(1 + rank)
+    for step in range(24):
+        for index, (model, optimizer, scaler) in enumerate(zip(models, optimizers, scalers, strict=True)):
+            x = torch.randn(32, WIDTH)
+            factor = torch.inf if (rank, step) == (1, 5 + index) else 1
+            scaler.scale(factor * (model(x) - x[:, :4]).square().mean()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    x = torch.randn(2000, WIDTH)
+    return [(model.module(x) - x[:, :4]).square().mean().item() for model in models]
+
+
+@PLANS
+def test_each_model_may_have_its_own_scaler(pool: Pool, spec: str, workers: int) -> None:
+    found, of_ddp = (pool.run(two_models_loss, workers, each)[0] for each in (spec, DDP))
+    assert found == pytest.approx(of_ddp, rel=0.05)
+
+
 class TwoHeads(nn.Module):
     def __init__(self) -> None:
         super().__init__()
