@@ -83,6 +83,7 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     from relaxc.cli.explain import explain, explain_efficiency, explain_memory, explain_roles, explain_transport
     from relaxc.compiler import pipeline
     from relaxc.compiler.codegen.plan import emit
+    from relaxc.compiler.spec import library
     from relaxc.plan.parameters import names_parts
     from relaxc.plan.schedule.plan_schedule import unused_statements
     from relaxc.predict.traffic import gpt2_parameters
@@ -93,7 +94,7 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     if model is not None:
         source = f"the classes of the modules, since {model.trace_failure}" if model.trace_failure else "the FX graph"
         print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
-        for statement in unused_statements(manifest, model.parameters):
+        for statement in () if library.is_spec(program.spec.source) else unused_statements(manifest, model.parameters):
             sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     elif any(names_parts(body.selector) for body in manifest.bodies):
         print(explain_roles(manifest, gpt2_parameters(), "in GPT-2 (--model shows your own model)"), end="")

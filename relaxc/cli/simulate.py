@@ -134,8 +134,11 @@ def _curves(
 
 def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does of a statement for a role or a name that no weight of the task has."""
+    from relaxc.compiler.spec import library
     from relaxc.plan.parameters import assign, warns_if_unmatched
 
+    if library.is_spec(program.spec.source):
+        return []
     bodies = program.program.bodies
     used = set(assign([body.selector for body in bodies], task.parameters))
     unused = (body for index, body in enumerate(bodies) if index not in used and warns_if_unmatched(body.selector))

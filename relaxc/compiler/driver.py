@@ -29,6 +29,7 @@ from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.verifier import verify
+from relaxc.compiler.spec import library
 from relaxc.compiler.spec.params import with_settings
 from relaxc.errors import BuildError, ModelError
 from relaxc.plan.manifest import Manifest, ModelTrace, encode
@@ -137,7 +138,7 @@ def _identity(
     """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
     yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
-    yield from (*cautions_of(checked.spec), *kernel_flags())
+    yield from (*cautions_of(checked.spec), str(library.is_spec(checked.spec.source)), *kernel_flags())
     try:
         compiler = find()
     except BuildError:  # The plan may have no kernels, or the cache may have them.
@@ -165,7 +166,13 @@ def _write_plan(
         govern(sources.manifest, parameters)  # raises RX0401 now, instead of at attach
     manifest = _compile(sources, targets, folder) if sources.kernels else sources.manifest
     spec = checked.spec
-    manifest = msgspec.structs.replace(manifest, trace=trace, cautions=cautions_of(spec), bandwidth=spec.bandwidth)
+    manifest = msgspec.structs.replace(
+        manifest,
+        trace=trace,
+        cautions=cautions_of(spec),
+        is_from_library=library.is_spec(spec.source),
+        bandwidth=spec.bandwidth,
+    )
     (folder / MANIFEST).write_bytes(encode(manifest))
     (folder / PLAN_SPEC).write_text(text)
     (folder / "program.relax").write_text(sources.program)

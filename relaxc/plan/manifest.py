@@ -518,6 +518,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """None if the plan was compiled without a model."""
     cautions: tuple[str, ...] = ()
     """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
+    is_from_library: bool = False
+    """Whether the spec is one of the library's, which are written for any model."""
     trace: ModelTrace | None = None
     """The order of the weights in buckets. Without a trace it is the reverse order of registration."""
     architectures: tuple[str, ...] = ()

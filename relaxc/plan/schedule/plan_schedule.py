@@ -198,7 +198,9 @@ def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ..
 
 
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """The statements for a name or a role that govern none of the parameters."""
+    """Return the user's statements for a name or a role that govern none of the parameters."""
+    if manifest.is_from_library:
+        return []
     used = set(assign([body.selector for body in manifest.bodies], parameters))
     unused = (body for index, body in enumerate(manifest.bodies) if index not in used)
     return [body.statement for body in unused if warns_if_unmatched(body.selector)]

@@ -276,6 +276,16 @@ def without_biases(_rank: int, _workers: int) -> list[list[str]]:
     return messages
 
 
+def warnings_of_two_bits(_rank: int, _workers: int) -> list[str]:
+    with warned() as caught:
+        loops.attach("two_bits", loops.mlp()).detach()
+    return caught
+
+
+def test_a_spec_of_the_library_may_have_a_statement_for_a_missing_role(pool: Pool) -> None:
+    assert pool.run(warnings_of_two_bits, 2) == [[], []]
+
+
 def test_a_statement_for_a_name_or_a_role_that_no_parameter_has(pool: Pool) -> None:
     by_shape, by_role_and_shape, by_name, by_role = pool.run(without_biases, 2)[0]
     assert by_shape == by_role_and_shape == []
