@@ -75,9 +75,7 @@ def wrap(
         construct(wrapper, module, **ddp_args)
         return AutotunedDdpModel(wrapper, None, attach_args, error.message)
     group = _group_of(ddp_args) if membership is None else group_of_this_process()
-    # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
-    # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
-    reduces_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
+    reduces_alone = plan is not None and _reduces_alone(plan, attach_args)
     overrides: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if reduces_alone else {}
     if (size := smaller_buckets(module, plan, ddp_args)) is not None:
         overrides["bucket_cap_mb"] = size / MEBIBYTE
@@ -98,6 +96,16 @@ def wrap(
     if membership is not None or not plan.manifest.keeps_replicas_equal:
         wrapper.broadcast_buffers = False
     return NamedDdpModel(wrapper, hook, plan, attach_args if membership else attach_args | {"group": group}, advises)
+
+
+def _reduces_alone(plan: Plan, attach_args: Mapping[str, Any]) -> bool:
+    """Whether DDP's reducer gets a group of one process.
+
+    With find_unused_parameters, the reducer itself all-reduces in each pass, and waits for the slowest worker. So it
+    keeps its group only if the plan waits for all workers in each step anyway.
+    """
+    is_synchronous = plan.manifest.keeps_replicas_equal and not plan.manifest.longest_delay
+    return attach_args.get("membership") is not None or not is_synchronous
 
 
 def unsupported_reducer_error(wrapper: Any) -> ModelError | None:
@@ -160,7 +168,7 @@ class NamedDdpModel:
         self.plan = plan
         self.attacher = Attacher(wrapper.module, plan, arguments, advises, hook)
         self._before_attach = MeanWithoutOptimizer(hook.parameters, hook.group)
-        self._waits_in_each_pass = plan.manifest.only_compresses_gradients and arguments.get("membership") is None
+        self._reduces_alone = _reduces_alone(plan, arguments)
         hook.on_joined = weak_call(self._enter_join)
         # The attach gives all ranks the buffers of rank 0. If rank 0 first evaluated alone, DDP's broadcast would wait
         # for the other ranks, which wait for rank 0 in the attach.
@@ -194,11 +202,11 @@ class NamedDdpModel:
             self.hook.wants_exchange = wrapper.require_backward_grad_sync
             self.attacher.before_training_pass(args, kwargs)
         if (attachment := self.attacher.attachment) is None:
-            self.hook.worker, self.hook.fills_unused = self._before_attach, not self._waits_in_each_pass
+            self.hook.worker, self.hook.fills_unused = self._before_attach, self._reduces_alone
             return
         worker = attachment.calls.worker
         changes_gradients = worker.connection.host or any(b.has_replicated_gradient for b in self.plan.manifest.bodies)
-        self.hook.fills_unused = bool(changes_gradients) and not self._waits_in_each_pass
+        self.hook.fills_unused = bool(changes_gradients) and self._reduces_alone
         if wrapper._join_config.enable:  # noqa: SLF001
             self._enter_join()
         attachment.calls.before_model()
@@ -208,7 +216,7 @@ class NamedDdpModel:
 
         Raises ModelError (RX0457) if the spec doesn't allow join(), or if the run is elastic.
         """
-        if not self._waits_in_each_pass:
+        if self._reduces_alone or not self.plan.manifest.only_compresses_gradients:
             raise ModelError(
                 "RX0457",
                 "join() needs a spec that only compresses gradients, and doesn't work in elastic training",
