@@ -114,7 +114,16 @@ class BucketAdapter(Adapter):
             for parameter, gradient in gradients if results else ():
                 gradient.copy_(results.get(parameter, gradient))
         if self.fills_unused and (self._wrapper.find_unused_parameters or self._wrapper.static_graph):
-            _write_gradients(gradients)
+            self._write_gradients(gradients)
+
+    @torch.no_grad()
+    def _write_gradients(self, gradients: Gradients) -> None:
+        for parameter, mean in gradients:
+            if parameter.grad is not None:
+                parameter.grad.copy_(mean)
+            elif parameter.requires_grad:
+                self.warn_of_unused(parameter, self._wrapper.module.named_parameters())
+                parameter.grad = mean.clone()
 
 
 class DdpHook(BucketAdapter):
@@ -127,12 +136,3 @@ class DdpHook(BucketAdapter):
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self._wrapper.no_sync()  # type: ignore[no-any-return]
-
-
-@torch.no_grad()
-def _write_gradients(gradients: Gradients) -> None:
-    for parameter, mean in gradients:
-        if parameter.grad is not None:
-            parameter.grad.copy_(mean)
-        elif parameter.requires_grad:
-            parameter.grad = mean.clone()

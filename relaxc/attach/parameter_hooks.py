@@ -122,8 +122,12 @@ class ParameterHooks(Adapter):
             if index not in ready and parameter.requires_grad and parameter.grad is not None:
                 self._hand_over(index)  # Its gradient is from an earlier micro-batch.
         for tensor, mean in self.worker.finish():
-            if tensor.requires_grad and (tensor.grad is not None or id(tensor) not in self._of_fsdp):
-                set_local_gradient(tensor, mean)
+            if not tensor.requires_grad or (tensor.grad is None and id(tensor) in self._of_fsdp):
+                continue
+            if tensor.grad is None:
+                names = (parameter.name for parameter in self._parameters.parameters)
+                self.warn_of_unused(tensor, zip(names, self._parameters.tensors, strict=True))
+            set_local_gradient(tensor, mean)
 
     def _forget_pass(self) -> None:
         self._ready = None
