@@ -41,12 +41,12 @@ def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str) ->
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=0.01), pytest.approx(1, abs=1e-5))
 
 
-def factors(rank: int, workers: int, kind: str, warm_up: int) -> list[float]:
+def factors(rank: int, workers: int, kind: str, schedule: list[float]) -> list[float]:
     """Return for each step the factor by which `late_updates` has multiplied the optimizer's update."""
     model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
     optimizer = getattr(torch.optim, kind)(model.parameters())
     relaxed = relaxc.compile("relax with late_updates { compress = none }").attach(model, optimizer)
-    rates = [RATE * min(1, step / warm_up) for step in range(1, 4 * warm_up + 30)]
+    rates = [RATE * factor for factor in schedule]
     own_weights = []
     for rate in rates:
         optimizer.param_groups[0]["lr"] = rate
@@ -59,15 +59,30 @@ def factors(rank: int, workers: int, kind: str, warm_up: int) -> list[float]:
     return [(before - after) / rate for (before, after), rate in zip(pairwise(own_weights), rates, strict=False)]
 
 
-@pytest.mark.parametrize(("warm_up", "ramp"), [(1, 5), (15, 30)])
-def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, ramp: int) -> None:
-    found = pool.run(factors, 2, "Adam", warm_up)[0]
+SCHEDULES = {
+    "constant": (1, [1.0] * 30),
+    "linear warm-up": (15, [min(1, step / 15) for step in range(1, 90)]),
+    "small rise after a plateau": (1, [1.0] * 20 + [1.01] * 20),
+    "higher restart": (1, [1.0] * 10 + [0.5] * 10 + [2.0] * 20),
+}
+"""The length of the warm-up, and the factors of the learning rate."""
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, name: str) -> None:
+    warm_up, schedule = SCHEDULES[name]
+    found, ramp = pool.run(factors, 2, "Adam", schedule)[0], max(5, 2 * warm_up)
     fractions = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
     assert found == pytest.approx([1 + fraction * (2**0.4 - 1) for fraction in fractions])
 
 
+def test_a_warm_up_may_rise_once_in_each_epoch(pool: Pool) -> None:
+    found = pool.run(factors, 2, "Adam", [epoch / 4 for epoch in (1, 2, 3, 4) for _ in range(10)])[0]
+    assert found[::10] == pytest.approx([1] * 4)
+
+
 def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
-    found = pool.run(factors, 2, "SGD", 1)[0]
+    found = pool.run(factors, 2, "SGD", [1.0] * 30)[0]
     assert found == pytest.approx([1] * len(found))
 
 
