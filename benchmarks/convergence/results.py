@@ -2,6 +2,7 @@
 
 A run is found by a hash of the task's settings and of the spec's program. So a changed task or spec is measured again,
 and specs with the same program share their runs. After a change to a problem's code, delete the lines of its tasks.
+The hash doesn't cover relaxc's own arithmetic, such as error feedback: delete the lines of the specs that it changes.
 """
 
 import hashlib

@@ -155,6 +155,13 @@ def test_the_residual_of_a_spike_is_capped_when_its_row_is_used_again(pool: Pool
     assert all(mean.norm() < 4 * ordinary.norm() for mean in later)
 
 
+@PLANS
+def test_the_gradient_after_a_spike_has_none_of_its_error(pool: Pool, spec: str, workers: int) -> None:
+    """A residual that was only clipped to the norm of the gradient would give a relative error of 1."""
+    ordinary, _, after = pool.run(row_gradients, workers, spec, (1, 1e6, 1))[0]
+    assert (after - ordinary).norm() < 0.4 * ordinary.norm()
+
+
 def pruned_weights(rank: int, _workers: int, spec: str) -> torch.Tensor:
     """Train, prune half of a layer, and go on with a masked gradient and a new Adam. Return the pruned weights."""
     torch.manual_seed(0)

@@ -298,3 +298,13 @@ def test_a_cancelled_residual_is_used_up_and_the_residual_of_a_zero_waits(dtype:
     mean, _ = run_exchange(instance(e, values, p, residuals=residuals))
     assert not mean[:2].any()
     assert residuals.worker[0][:2] == pytest.approx([0, -1 / 32], abs=1e-37)
+
+
+@pytest.mark.parametrize(("residual", "sent"), [(0.5, 1.5), (1, 2), (2, 1.5), (-8, 0.875)])
+def test_a_residual_that_is_k_times_its_value_is_divided_by_the_square_of_k(residual: float, sent: float) -> None:
+    p, e = parameter(64), exchange("mean", codecs.cast("f16"), "capped", "gather")
+    residuals = Residuals.zeros(p, 2)
+    for each in residuals.worker:
+        each[:] = residual
+    mean, _ = run_exchange(instance(e, [np.ones(64, np.float32)] * 2, p, residuals=residuals))
+    assert (mean == sent).all()

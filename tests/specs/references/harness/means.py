@@ -30,8 +30,8 @@ def drawn_mean(code: Drawing, values: list[Tensor], given: Given, iteration: int
 
 class Squeeze:
     """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. With `cap_block`,
-    the remembered error of each so many elements is shortened to the length of the new value. With `holds_zeros`, the
-    remembered error of an element waits while its value is 0."""
+    the remembered error of each so many elements is divided by k * k if it is k times as long as the new value. With
+    `holds_zeros`, the remembered error of an element waits while its value is 0."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Squeeze:
 
     def _allowed_fraction(self, lost: Tensor, value: Tensor) -> Tensor:
         blocks = zip(lost.flatten().split(self.cap_block), value.flatten().split(self.cap_block), strict=True)
-        fractions = [torch.ones_like(x) * (x.norm() / r.norm() if r.norm() > x.norm() else 1) for r, x in blocks]
+        fractions = [torch.ones_like(x) * (x.norm() / r.norm() if r.norm() > x.norm() else 1) ** 2 for r, x in blocks]
         return torch.cat(fractions).reshape(value.shape)
 
 
