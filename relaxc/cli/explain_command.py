@@ -80,7 +80,14 @@ def _read_model(option: str, sample: str | None) -> _Model:
 
 
 def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
-    from relaxc.cli.explain import explain, explain_efficiency, explain_memory, explain_roles, explain_transport
+    from relaxc.cli.explain import (
+        explain,
+        explain_efficiency,
+        explain_guarantees,
+        explain_memory,
+        explain_roles,
+        explain_transport,
+    )
     from relaxc.compiler import pipeline
     from relaxc.compiler.codegen.plan import emit
     from relaxc.compiler.spec import library
@@ -99,6 +106,7 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     elif any(names_parts(body.selector) for body in manifest.bodies):
         print(explain_roles(manifest, gpt2_parameters(), "in GPT-2 (--model shows your own model)"), end="")
     print(explain_transport(manifest), end="")
+    print(explain_guarantees(program.spec), end="")
     print(explain_efficiency(program.spec), end="")
     parameters = None if model is None else model.parameters
     print(explain_memory(program.program, paths, program.summaries, counts or [2, 4, 8], parameters), end="")

@@ -1,0 +1,81 @@
+"""One corrupt batch that the loop skips or clips costs about as many steps as with DDP."""
+
+from __future__ import annotations
+
+import math
+from functools import cache
+from typing import NamedTuple
+
+import pytest
+import torch
+from guarantees import (
+    DDP,
+    RECOMMENDED,
+    WORKERS,
+    Network,
+    batch,
+    cases,
+    distributed,
+    held_out_loss,
+    skip_if_lacked,
+    steps_of,
+)
+from pool import Pool
+from torch import nn
+
+pytestmark = pytest.mark.every_case
+STEPS, CORRUPT_STEP = 48, 12
+MAX_NORM, LARGE_NORM = 2, 10
+"""The ordinary gradients have a norm of about 1."""
+CORRUPTIONS = {"skipped spike": 1e4, "clipped spike": 1e4, "skipped NaN": math.nan}
+"""The factor of the targets of one worker."""
+
+
+class Outcome(NamedTuple):
+    large_steps: int
+    progress: float
+    """The decrease of the held-out loss."""
+
+
+def train(rank: int, _workers: int, spec: str, entry_point: str, corruption: str) -> tuple[int, float]:
+    module = Network("hidden")
+    optimizer = torch.optim.AdamW(module.parameters(), lr=5e-3, betas=(0.9, 0.95), weight_decay=0)
+    initial_loss, large_steps = held_out_loss(module), 0
+    with distributed(module, optimizer, spec, entry_point) as model:
+        for step in steps_of(spec, STEPS):
+            tokens, targets = batch(rank, step)
+            factor = CORRUPTIONS.get(corruption, 1) if (rank, step) == (1, CORRUPT_STEP) else 1
+            nn.functional.mse_loss(model(tokens), factor * targets).backward()
+            is_large = not nn.utils.clip_grad_norm_(module.parameters(), MAX_NORM) < LARGE_NORM
+            large_steps += is_large
+            if is_large and corruption.startswith("skipped"):
+                optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
+    return large_steps, initial_loss - held_out_loss(module)
+
+
+@cache
+def outcome(pool: Pool, spec: str, entry_point: str, corruption: str) -> Outcome:
+    large_steps, progress = zip(*pool.run(train, WORKERS, spec, entry_point, corruption), strict=True)
+    return Outcome(max(large_steps), sum(progress) / WORKERS)
+
+
+def check(pool: Pool, spec: str, entry_point: str, corruption: str) -> None:
+    clean, found = outcome(pool, spec, entry_point, ""), outcome(pool, spec, entry_point, corruption)
+    assert found.large_steps - clean.large_steps <= outcome(pool, DDP, "wrapper", corruption).large_steps + 1, found
+    assert found.progress > clean.progress - 0.1 * outcome(pool, DDP, "wrapper", "").progress, (found, clean)
+
+
+@pytest.mark.parametrize(("spec", "corruption"), cases(list(CORRUPTIONS)))
+def test_a_corrupt_batch_costs_about_one_step(pool: Pool, spec: str, corruption: str) -> None:
+    skip_if_lacked(spec, "corrupt batches")
+    check(pool, spec, "wrapper", corruption)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+@pytest.mark.parametrize("spec", RECOMMENDED)
+def test_the_same_holds_in_elastic_training(pool: Pool, spec: str, corruption: str) -> None:
+    skip_if_lacked(spec, "corrupt batches")
+    check(pool, spec, "elastic", corruption)
