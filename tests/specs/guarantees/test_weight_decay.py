@@ -14,8 +14,8 @@ from torch import nn
 from relaxc.errors import ModelError
 
 pytestmark = pytest.mark.every_case
-STEPS, RATE, DECAY = 32, 0.01, 2.0
-"""With these settings, AdamW keeps 52 % of each weight."""
+FIRST_STEPS, STEPS, RATE, DECAY = 16, 32, 0.01, 2.0
+"""AdamW keeps 52 % of each weight in STEPS. The first steps don't count, since the updates of a spec may lag."""
 
 
 class Lion(torch.optim.Optimizer):
@@ -55,7 +55,9 @@ def decay(_rank: int, _workers: int, spec: str, kind: str) -> tuple[list[float],
     optimizer = OPTIMIZERS[kind](module.parameters(), weight_decay=DECAY)
     with warned() as messages, distributed(module, optimizer, spec) as model:
         try:
-            for _ in steps_of(spec, STEPS):
+            for step in steps_of(spec, FIRST_STEPS + STEPS):
+                if step == FIRST_STEPS:
+                    norms = [p.norm().item() for p in module.parameters()]
                 (0 * model(torch.arange(2))).sum().backward()
                 optimizer.step()
                 optimizer.zero_grad()

@@ -30,8 +30,8 @@ CASES = pytest.mark.parametrize(("spec", "entry_point"), [(DDP, "wrapper"), *cas
 PERIOD = 16
 """A layer is frozen after one such period. Its updates in flight may arrive in the second one."""
 ROUNDING = 1e-5
-IS_LIVE_ROW = (torch.arange(WIDTH) < 2)[:, None]
-"""`low_rank` has a higher rank than these rows."""
+IS_LIVE_ROW = (torch.arange(WIDTH) % 16 == 9)[:, None]
+"""These two rows share their blocks with other rows, and `low_rank` has a higher rank than they have."""
 IS_LIVE_ELEMENT = torch.rand(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) < 0.5
 
 
