@@ -468,6 +468,8 @@ class ModelTrace(msgspec.Struct, frozen=True):
     """Whether the order comes from a backward pass of the training, and not from the FX graph."""
     roles: dict[str, tuple[str, ...]] = {}
     """The roles of each weight that a known operation of the FX graph uses."""
+    guessed: dict[str, tuple[str, ...]] = {}
+    """The roles that a weight may have or lack by mistake, since the trace has invented the values of tensors."""
 
     def ready(self, name: str) -> float:
         """Return a key that sorts weights by when their gradients are ready.

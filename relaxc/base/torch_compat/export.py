@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partialmethod
 from importlib import import_module
 from typing import Any
 
@@ -39,3 +41,34 @@ def replace_tensors(module: nn.Module, replacement_of: Callable[[torch.Tensor], 
 def ignore_compiled_modules() -> None:
     """Let the trace run a module of torch.compile as a plain module."""
     torch._dynamo.config.error_on_nested_fx_trace = False
+
+
+@contextmanager
+def answering_guards(answer: Callable[[type], Any]) -> Iterator[None]:
+    """Call `answer` with bool, int or float where the block needs the value of a symbol that torch.export lacks."""
+    from torch.fx.experimental.sym_node import SymNode
+
+    guards = {kind: getattr(SymNode, f"guard_{kind.__name__}") for kind in (bool, int, float)}
+    for kind, guard in guards.items():
+        setattr(SymNode, guard.__name__, partialmethod(_guard_or_answer, guard, kind, answer))
+    for symbol in (torch.SymBool, torch.SymInt, torch.SymFloat):
+        symbol.__format__ = lambda *_: "1"  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        for guard in guards.values():
+            setattr(SymNode, guard.__name__, guard)
+
+
+def _guard_or_answer(node: Any, guard: Any, kind: type, answer: Callable[[type], Any], *place: Any) -> Any:
+    from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
+
+    try:
+        return guard(node, *place)
+    except GuardOnDataDependentSymNode:
+        value = answer(kind)
+    if kind is int:  # It may be a size, so the shapes of other tensors must agree with it.
+        bounds = node.shape_env.bound_sympy(node.expr)
+        value = int(sorted([bounds.lower, value, bounds.upper])[1])
+        torch._check(torch.SymInt(node) == value)  # type: ignore[no-untyped-call]
+    return value

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from relaxc.base.torch_compat.export import ignore_compiled_modules, remove_hooks, replace_tensors
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.tensors import tree_map
+from relaxc.model.trace.answers import Answers
 from relaxc.model.trace.graph_roles import read_roles
 from relaxc.model.trace.module_roles import whole_shape
 from relaxc.model.trace.nodes import REGIONS, module_of, name_of, operands_of
@@ -60,7 +61,7 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
         yield from tensors_in([getattr(value, field.name) for field in dataclasses.fields(value)])
 
 
-def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgram:
+def export_model(model: nn.Module, sample: Sample, answers: Answers) -> torch.export.ExportedProgram:
     """Return the graph of a call of the model. In it, the names of parameters and modules begin with `model.`.
 
     This function changes the model and torch, so it must run in the forked process of tracer.py. A fork can't use a GPU
@@ -73,6 +74,7 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
         if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
             del module.forward  # torchtitan wraps forward() to redistribute DTensors
         replace_tensors(module, placeholder_of)
+        _skip_metrics(module)
     device = getattr(torch.accelerator.current_accelerator(), "type", "cpu")
     if torch.is_autocast_enabled(device):
         torch.set_autocast_enabled("cpu", True)
@@ -82,7 +84,26 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
     torch.utils.checkpoint.CheckpointFunction.apply = lambda function, _, *args: function(*args)  # type: ignore[method-assign]
     ignore_compiled_modules()
     with torch.enable_grad():
-        return torch.export.export(_Call(model, sample), (), strict=False)
+        return torch.export.export(_Call(model, sample, answers), (), strict=False)
+
+
+def _skip_metrics(module: nn.Module) -> None:
+    """Replace Lightning's logging and torchmetrics' metrics, which copy tensors and may wait for other workers."""
+
+    def nothing(*_args: Any, **_kwargs: Any) -> None:
+        pass
+
+    def number(*args: Any, **kwargs: Any) -> torch.Tensor:  # It depends on its inputs, since a metric may be the loss.
+        return sum((tensor.float().mean() for tensor in tensors_in((args, kwargs))), torch.empty(()))
+
+    for base in type(module).__mro__:
+        match base.__module__.partition(".")[0], base.__name__:
+            case "lightning" | "pytorch_lightning", "LightningModule":
+                vars(module).update(log=nothing, log_dict=nothing)
+            case "torchmetrics", "Metric":
+                vars(module).update(forward=number, compute=number, update=nothing)
+            case "torchmetrics", "MetricCollection":
+                vars(module).update(update=nothing)
 
 
 def _placeholder(tensor: torch.Tensor, is_parameter: bool = False) -> Any:
@@ -95,15 +116,18 @@ def _placeholder(tensor: torch.Tensor, is_parameter: bool = False) -> Any:
 class _Call(nn.Module):
     """Calls the model. torch.export would refuse arguments and outputs of unknown classes, such as caches."""
 
-    def __init__(self, model: nn.Module, sample: Sample) -> None:
+    def __init__(self, model: nn.Module, sample: Sample, answers: Answers) -> None:
         super().__init__()
         self.model = model
-        self._sample = lambda: sample
+        self._call = lambda: answers.call(lambda: _call_on_cpu(model, sample))
 
     def forward(self) -> list[torch.Tensor]:
-        args, kwargs = self._sample()  # type: ignore[no-untyped-call]
-        with OnCpu():
-            return list(tensors_in(self.model(*args, **kwargs)))
+        return list(tensors_in(self._call()))  # type: ignore[no-untyped-call]
+
+
+def _call_on_cpu(model: nn.Module, sample: Sample) -> Any:
+    with OnCpu():
+        return model(*sample.args, **sample.kwargs)
 
 
 class OnCpu(TorchFunctionMode):
@@ -155,6 +179,12 @@ def read_graph(exported: torch.export.ExportedProgram, model: nn.Module) -> Mode
         return ModelTrace(failure="the FX graph reads no weight of the model")
     shapes = {plain_name(name): whole_shape(tensor) for name, tensor in model.named_parameters()}
     return ModelTrace(uses, roles=read_roles(exported.graph_module, weights, shapes))
+
+
+def count_reads(exported: torch.export.ExportedProgram) -> int:
+    """Return how often the graph reads a weight."""
+    inputs = exported.graph_signature.inputs_to_parameters
+    return sum(len(node.users) for node in exported.graph.nodes if node.name in inputs)
 
 
 def _operations(module: fx.GraphModule, weights: Mapping[fx.Node, str], has_gradient: bool) -> Iterator[_Operation]:

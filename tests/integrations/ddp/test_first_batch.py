@@ -41,7 +41,8 @@ class Shuffled(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         for name in self.order:
-            x = x * bool(x.sum() != 0) if name == "?" else getattr(self, name)(x)
+            assert name != "?" or not torch.compiler.is_compiling(), "this model can't be traced"
+            x = x if name == "?" else getattr(self, name)(x)
         return x
 
 

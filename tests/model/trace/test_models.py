@@ -82,8 +82,12 @@ class Deciding(nn.Module):
         return self.last(x)
 
 
+def test_a_model_whose_input_decides_its_depth() -> None:
+    assert by_need(trace_in_training_mode(Deciding(), (torch.randn(2, 4),))) == ["first", "middle", "last"]
+
+
 def test_a_model_that_cannot_be_traced_takes_the_order_of_registration() -> None:
-    trace = trace_in_training_mode(Deciding(), (torch.randn(2, 4),))
+    trace = trace_in_training_mode(Deciding(), (torch.randn(2, 5),))
     assert "order of registration, since torch.export has failed" in str(trace) and "test_models.py:" in str(trace)
 
 

@@ -151,7 +151,7 @@ def test_a_script_that_ignores_its_children_gets_a_trace() -> None:
 @pytest.mark.parametrize(
     ("forward", "limit", "reason"),
     [
-        (lambda m, x: m.a(x) if m.b(x).sum() > 0 else x, "600", "test_tracer.py:"),
+        (lambda m, x: m.a(x[:, :3]), "600", "test_tracer.py:"),
         (lambda m, x: os._exit(1), "600", "the process of the trace has failed"),
         (lambda m, x: threading.Event().wait(), "1", "took more than 1 s"),
         (lambda m, x: m.a(x), "0", "tracing is turned off"),
