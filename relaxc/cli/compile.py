@@ -12,6 +12,7 @@ from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import plan_summary, spec_commands
 from relaxc.cli.model_options import load_model
 from relaxc.compiler import driver, pipeline
+from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.plan.manifest import decode
 from relaxc.plan.schedule.plan_schedule import unused_statements
 
@@ -51,6 +52,8 @@ def compile(
     print(f"{folder}: compiled {source.name}")
     checked, manifest = pipeline.to_spec(source, settings), decode((built / MANIFEST).read_bytes())
     spec_commands.print_completed_statements(checked)
+    for warning in guess_warnings(manifest, parameters or (), trace):
+        sys.stderr.write(f"warning: {warning}\n")
     for statement in unused_statements(manifest, parameters) if parameters else ():
         sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     schedule = plan_summary.example_schedule(manifest, parameters, checked.workers or plan_summary.WORKERS)

@@ -11,12 +11,13 @@ from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
+    from relaxc.plan.manifest import ModelTrace
     from relaxc.plan.parameters import Parameter
 
 
 class _Model(NamedTuple):
     parameters: Sequence[Parameter]
-    trace_failure: str
+    trace: ModelTrace
 
 
 def explain(
@@ -47,7 +48,7 @@ def explain(
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
         spec_commands.show(errors if counted is None else counted.warnings)
-        _print_program(program, counts, None if model is None else _read_model(model, sample))
+        _print_program(program, counts, None if model is None else _Model(*model_options.read_model(model, sample)))
         return 0
     if model is None or network is None or not counts:
         raise UsageError('a prediction takes --model, --computation, --network "1Gbps, 200us" and --workers')
@@ -55,28 +56,22 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
-    from relaxc.model.profile import parameters_of
+    from relaxc.model.profile import estimated_profile, parameters_of, with_shards
     from relaxc.predict.network_text import parse_network
     from relaxc.predict.ranking import Target
 
     link = parse_network(network)  # mistakes are reported before the model is loaded
     clusters = [model_options.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
-    profile = model_options.profile_of(model, sample, seconds, shards)
-    _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
+    parameters, model_trace = model_options.read_model(model, sample)
+    profile = with_shards(estimated_profile(parameters, seconds, "cuda", model_trace), shards)
+    _print_program(program, counts, _Model(parameters_of(profile), model_trace))
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
         report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
     for note in model_options.notes(profile):
         print(f"  note: {note}")
     return 0
-
-
-def _read_model(option: str, sample: str | None) -> _Model:
-    from relaxc.cli.model_options import read_model
-
-    parameters, trace = read_model(option, sample)
-    return _Model(parameters, trace.failure)
 
 
 def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
@@ -91,6 +86,7 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     from relaxc.compiler import pipeline
     from relaxc.compiler.codegen.plan import emit
     from relaxc.compiler.spec import library
+    from relaxc.plan.guessed_roles import guess_warnings
     from relaxc.plan.parameters import names_parts
     from relaxc.plan.schedule.plan_schedule import unused_statements
     from relaxc.predict.traffic import gpt2_parameters
@@ -99,8 +95,10 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     manifest = emit(program.program, paths, program.summaries, "", parameters=()).manifest
     print(explain(program.program, paths, program.summaries, counts or [2, 4, 8], counts), end="")
     if model is not None:
-        source = f"the classes of the modules, since {model.trace_failure}" if model.trace_failure else "the FX graph"
+        source = f"the classes of the modules, since {model.trace.failure}" if model.trace.failure else "the FX graph"
         print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
+        for warning in guess_warnings(manifest, *model):
+            sys.stderr.write(f"warning: {warning}\n")
         for statement in () if library.is_spec(program.spec.source) else unused_statements(manifest, model.parameters):
             sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     elif any(names_parts(body.selector) for body in manifest.bodies):

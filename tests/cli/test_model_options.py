@@ -215,6 +215,16 @@ def test_compile_names_statements_without_parameters(folder: Path, capsys: pytes
     assert capsys.readouterr().err.endswith(expected)
 
 
+@pytest.mark.parametrize("command", ["compile", "explain"])
+@pytest.mark.parametrize("sample", [[], SAMPLE])
+def test_a_guessed_role_gets_a_warning(
+    folder: Path, capsys: pytest.CaptureFixture[str], command: str, sample: list[str]
+) -> None:
+    (folder / "s.relax").write_text("relax gradients for output\nrelax gradients\n")
+    assert status(command, "s.relax", *ON[:2], *sample) == 0
+    assert capsys.readouterr().err.count("warning: the spec selects by the role `output`") == (not sample)
+
+
 def test_settings_are_written_into_the_spec_of_the_plan(folder: Path) -> None:
     """Compiling that spec without `--set` then gives the same program."""
     (folder / "p.relax").write_text(

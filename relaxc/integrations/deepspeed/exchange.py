@@ -34,6 +34,7 @@ from relaxc.integrations.hsdp.equal_replicas import is_compared
 from relaxc.model.parameters import describe_parameters
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.plan.manifest import ModelTrace
 from relaxc.plan.parameters import plain_name
 from relaxc.plan.schedule.plan_schedule import govern
@@ -97,7 +98,9 @@ class ZeroExchange(Adapter):
         note_attached(plan.folder)
         return AttachedPlan(worker)
 
-    def _follow_roles(self, relaxed: AttachedPlan, plan: Plan, arguments: Mapping[str, Any], roles: Roles) -> None:
+    def _follow_roles(
+        self, relaxed: AttachedPlan, plan: Plan, arguments: Mapping[str, Any], roles: Roles, trace: ModelTrace | None
+    ) -> None:
         """Restart the plan if, with these roles, another statement governs some parameter. Collective."""
         manifest, parameters = plan.manifest, describe_parameters(self._by_name, roles)
         has_changed = govern(manifest, parameters.parameters) != govern(manifest, self.parameters.parameters)
@@ -106,7 +109,8 @@ class ZeroExchange(Adapter):
             relaxed.detach()
             relaxed._rebind(self._start(plan, arguments))  # noqa: SLF001 - not part of the public API
         if dist.get_rank() == 0:
-            for message in selector_warnings(manifest, parameters.parameters):
+            guesses = guess_warnings(manifest, parameters.parameters, trace)
+            for message in (*guesses, *selector_warnings(manifest, parameters.parameters)):
                 warn_once(message)
 
     def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:

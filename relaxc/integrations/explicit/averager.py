@@ -13,6 +13,7 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.explicit.tensors import Templates, checked_tensor
 from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
 from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.worker.checkpoint_loading import resume_tensors
 from relaxc.worker.checkpoint_saving import tensors_state_dict
 from relaxc.worker.setup.scheduling import selector_warnings
@@ -37,7 +38,8 @@ class TensorAverager:
             self.worker = start_worker(plan, TrainingObjects(), parameters, check_every=0, **options)
         log_attach(self.worker)
         if self.worker.rank == 0:
-            for warning in selector_warnings(plan.manifest, parameters.parameters):
+            guesses = guess_warnings(plan.manifest, parameters.parameters, plan.manifest.trace)
+            for warning in (*guesses, *selector_warnings(plan.manifest, parameters.parameters)):
                 warn_once(warning)
 
     @property

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from relaxc.base.log import warn_once
+from relaxc.model.parameters import is_first_process
+from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.worker.attach_results import ConnectedPlan
 from relaxc.worker.checks.loop_misuse import WATCHED_ITERATIONS, StepChecks, first_checks
 from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
@@ -17,6 +20,7 @@ class CheckRunner:
         self.steps = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.replicas = EqualReplicas(training.optimizers, options, scheduled, connection)
         self.resumed = ResumedReplica(training.optimizers, scheduled)
+        self._checked = checked
         self._connection = connection
         self._first = first_checks(training.optimizers, options.group, scheduled, connection)
         """The checks of the first steps, by optimizer."""
@@ -55,8 +59,17 @@ class CheckRunner:
     def end_iteration(self) -> None:
         self._iterations += 1
         self.resumed.expected = {}  # after a step, the checkpoint's checksums no longer apply
+        if self._iterations == 1 and self.steps:
+            self._warn_of_guessed_roles()
         if self._iterations == WATCHED_ITERATIONS:
             self._first = {}
+
+    def _warn_of_guessed_roles(self) -> None:
+        """Warn after the first step and not in attach, since the script may still load a state that has the roles."""
+        manifest, parameters = self._checked.compiled, self._checked.parameters
+        if is_first_process(self._connection.groups.rank, parameters):
+            for message in guess_warnings(manifest, parameters.parameters, manifest.trace):
+                warn_once(message)
 
     def state_loaded(self) -> None:
         self.resumed.expected = {}

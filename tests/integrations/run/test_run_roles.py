@@ -53,6 +53,12 @@ def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, results: dict[s
         assert results[case]["statements"] == expected, (case, results[case]["log"])
 
 
+def test_a_guessed_output_layer_is_named(results: dict[str, Any]) -> None:
+    """A process gives each warning only once, so only the first untraced case of a model shows it."""
+    traced, untraced, *_ = (results[case]["log"] for case in cases_of("llama"))
+    assert "guess" not in traced and untraced.count("The guess gives this role to lm_head.weight.") == 1
+
+
 def test_a_statement_that_governs_no_parameter_is_named(results: dict[str, Any]) -> None:
     """A process gives each warning only once, so only the first case shows all its warnings."""
     name = next(iter(ARCHITECTURES))

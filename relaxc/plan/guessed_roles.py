@@ -1,0 +1,67 @@
+"""Warns if a role that had to be guessed decides which statement governs a parameter."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from relaxc.plan.manifest import Manifest, ModelTrace
+from relaxc.plan.parameters import Parameter, assign
+
+LISTED = 3
+"""The most parameters that a list in a warning names."""
+
+
+def guess_warnings(manifest: Manifest, parameters: Sequence[Parameter], trace: ModelTrace | None) -> list[str]:
+    """Return a warning for each guessed role that the spec selects by. `trace` has given the parameters their roles."""
+    trace = trace or ModelTrace(failure="the model was not traced with a sample")
+    affected = defaultdict[str, list[Parameter]](list)
+    for parameter, roles in _guessed_roles(parameters, trace).items():
+        for role in sorted(roles):
+            if _decides(role, roles, parameter, manifest):
+                affected[role].append(parameter)
+    return [_warning(role, parameters, affected[role], trace) for role in affected]
+
+
+def _guessed_roles(parameters: Sequence[Parameter], trace: ModelTrace) -> dict[Parameter, set[str]]:
+    """Return the roles that each parameter may have or lack by mistake.
+
+    Where the trace is silent, the class of a module says whether it is an embedding or a norm. But no class says which
+    layer is the last one.
+    """
+    guessed = {p: set(trace.guessed.get(p.name, ())) for p in parameters}
+    has_output = any("output" in roles for roles in trace.roles.values())
+    for p in parameters:
+        if len(p.full_shape) > 1 and p.name not in trace.roles and ("output" in p.roles or not has_output):
+            guessed[p].add("output")
+    return guessed
+
+
+def _decides(role: str, guessed: Collection[str], parameter: Parameter, manifest: Manifest) -> bool:
+    """Return whether `role` changes the statement of the parameter, if its other guessed roles are right or wrong."""
+
+    def body(wrong: set[str]) -> list[int | None]:
+        changed = replace(parameter, roles=tuple(wrong.symmetric_difference(parameter.roles)))
+        return assign([body.selector for body in manifest.bodies], [changed])
+
+    return any(body(wrong) != body(wrong ^ {role}) for wrong in (set(), set(guessed)))
+
+
+def _warning(role: str, parameters: Sequence[Parameter], affected: Sequence[Parameter], trace: ModelTrace) -> str:
+    chosen = [p.name for p in parameters if role in p.roles]
+    others = [p.name for p in affected if p.name in trace.guessed and role not in p.roles]
+    if any(p.name in trace.guessed for p in affected):
+        reason = "the forward pass depends on the values of tensors, which a trace doesn't have"
+    else:
+        reason = trace.failure or "the FX graph doesn't show how the model uses some matrices"
+    result = (_listed(chosen) or "no parameter") + (f", but not to {_listed(others)}" if others else "")
+    example = next(iter(chosen + others), affected[-1].name)
+    return (
+        f"the spec selects by the role `{role}`, which relaxc had to guess, since {reason}. The guess gives this role "
+        f'to {result}. To override it, replace `{role}` in the spec with the right name, such as `"{example}"`'
+    )
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:LISTED]) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")

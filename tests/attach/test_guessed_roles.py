@@ -1,0 +1,108 @@
+"""If a spec selects by a role that had to be guessed, each way to attach it gives one warning."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from itertools import chain
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+from log_lines import warned
+from ordinary_models import HeadFirst, X
+from pool import Pool
+from same_members import same_members
+from torch import nn
+from waiting import HANG
+
+import relaxc
+from relaxc.model.trace.tracer import LIMIT
+
+BY_OUTPUT = "relax gradients for output\nrelax gradients"
+FORWARDS = {
+    "plain": lambda m, h: m.head(h),
+    "early return": lambda m, h: h.sum() * 0 if h.isnan().any() else m.head(h),
+    "no trace": lambda m, h: os._exit(1) if torch.compiler.is_compiling() else m.head(h),
+    "unknown head": lambda m, h: torch.cdist(h, m.head.weight) + m.head.bias,
+}
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, attached: Any) -> None:
+    for _ in range(3):
+        model(X).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    attached.detach()
+
+
+def guesses(rank: int, workers: int, way: str, forward: str, spec: str = BY_OUTPUT) -> list[str]:
+    """Attach the spec to a model whose head is registered first, and return the warnings about guesses."""
+    model: Any = HeadFirst(FORWARDS[forward])
+    optimizer, plan = loops.sgd(model), loops.plan(spec)
+    with patch.dict(os.environ, {LIMIT: str(int(HANG))}), warned() as lines, ExitStack() as stack:
+        options: dict[str, Any] = {"sample": X} if "sample" in way else {}
+        if "elastic" in way:
+            options["membership"] = stack.enter_context(same_members(workers))
+        if "compiled" in way:
+            plan = relaxc.compile(spec, model=model, sample=X)
+        if "Exchange" in way:
+            stack.enter_context(relaxc.Exchange(plan, model)).state_dict()
+        elif "wrapper" in way:
+            model = relaxc.DistributedDataParallel(model, spec=plan, **options)
+            train(model, optimizer, model)
+        else:
+            train(model, optimizer, plan.attach(model, optimizer, **options))
+    return [line for line in lines if "guess" in line]
+
+
+@pytest.mark.parametrize(
+    ("way", "forward", "reason"),
+    [
+        ("attach", "plain", "the model was not traced with a sample"),
+        ("Exchange", "plain", "the model was not traced with a sample"),
+        ("elastic attach", "plain", "the model was not traced with a sample"),
+        ("attach with a sample", "no trace", "the process of the trace has failed"),
+        ("wrapper", "no trace", "the process of the trace has failed"),
+        ("wrapper", "unknown head", "the FX graph doesn't show how the model uses some matrices"),
+    ],
+)
+def test_a_guess_by_the_order_of_the_modules_is_named(pool: Pool, way: str, forward: str, reason: str) -> None:
+    (warning,) = chain(*pool.run(guesses, 2, way, forward))
+    chosen, example = ("no parameter", "head") if forward == "unknown head" else ("body.weight", "body")
+    assert f"the role `output`, which relaxc had to guess, since {reason}" in warning
+    assert f"gives this role to {chosen}. " in warning and warning.endswith(f'such as `"{example}.weight"`')
+
+
+@pytest.mark.parametrize("way", ["attach with a sample", "wrapper", "elastic wrapper", "compiled Exchange"])
+def test_a_role_that_depends_on_an_invented_answer_is_named(pool: Pool, way: str) -> None:
+    (warning,) = chain(*pool.run(guesses, 2, way, "early return"))
+    assert "depends on the values of tensors" in warning
+    assert "gives this role to head.weight, but not to body.weight. " in warning
+
+
+@pytest.mark.parametrize(
+    ("way", "forward", "spec"),
+    [
+        ("wrapper", "plain", BY_OUTPUT),
+        ("attach", "plain", BY_OUTPUT.replace("output", '"head.weight"')),
+        ("attach", "plain", BY_OUTPUT.replace("output", "output and rows >= 256")),
+        ("attach", "plain", BY_OUTPUT.replace("output", "embedding or bias")),
+        ("wrapper", "early return", f'relax gradients for "body.*"\n{BY_OUTPUT}'),
+    ],
+)
+def test_there_is_no_warning_if_no_guess_decides_a_statement(pool: Pool, way: str, forward: str, spec: str) -> None:
+    assert pool.run(guesses, 2, way, forward, spec) == [[], []]
+
+
+def of_a_model_that_ends_with_a_norm(_rank: int, _workers: int) -> list[str]:
+    model = nn.Sequential(nn.Linear(8, 8), nn.LayerNorm(8))
+    with warned() as lines:
+        train(model, optimizer := loops.sgd(model), loops.plan(BY_OUTPUT).attach(model, optimizer))
+    return lines
+
+
+def test_the_warning_says_if_the_guess_finds_no_output_layer(pool: Pool) -> None:
+    assert "The guess gives this role to no parameter." in pool.run(of_a_model_that_ends_with_a_norm, 2)[0][-1]
