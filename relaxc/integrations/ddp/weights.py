@@ -53,7 +53,9 @@ def _broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     tensors = [tensor for name, tensor in named if name not in ignored]
     replicas = Replicas(group, parameters[0].device)
-    if replicas.are_equal(tensors):
+    # The buckets have the gradients in memory order, so equal weights in different memory formats must be refused too.
+    strides = torch.tensor([n for p in parameters for part in plain_parts(p) for n in part.stride()], device="cpu")
+    if replicas.are_equal([*tensors, strides]):
         return
     _verify_param_shape_across_processes(group, [*parameters])
     _broadcast(list(compress(tensors, replicas.differences(tensors))), group)
