@@ -31,6 +31,9 @@ from relaxc.worker.setup.cross_rank_checks import AttachFailedError, MatrixDevic
 from relaxc.worker.setup.intra_host_connection import hosts_of
 from relaxc.worker.setup.kernel_loading import KernelFiles
 from relaxc.worker.setup.scheduling import TracesDifferError, trace_sample
+from relaxc.worker.state.entry_format import layout_of_entry
+from relaxc.worker.state.in_optimizer import loaded_entry
+from relaxc.worker.state.layout import with_saved_roles
 from relaxc.worker.state.state import Progress
 from relaxc.worker.worker import Worker
 
@@ -94,7 +97,8 @@ def start_worker(
     try:
         load_runtime(plan.runtime)  # before any collective call: a build takes long
         trace = plan.manifest.trace if sample is None else trace_sample(training.model, sample)
-        options = replace(options, trace=trace)
+        layout = layout_of_entry(loaded_entry(training.model, training.optimizers))
+        options = replace(options, trace=with_saved_roles(trace, layout))
     except Exception as error:  # noqa: BLE001 - it is raised once the other workers can be told
         early_error = error
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
 import torch
 
 from relaxc.base.log import logger
@@ -31,6 +32,8 @@ from relaxc.worker.state.counters import load_counters, stopped_counters
 from relaxc.worker.state.for_new_workers import depends_on_neighbours, with_all_counters
 from relaxc.worker.state.state import State
 from relaxc.worker.state.tensor_entries import majority
+
+Roles = dict[str, tuple[str, ...]]
 
 
 class CarriedState(NamedTuple):
@@ -137,6 +140,14 @@ def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> D
     return DonorChoice(donor, [rank for rank in range(len(statuses)) if rank not in winners], differing)
 
 
+def roles_of_donor(status: MemberStatus, roles: Roles, groups: ProcessGroups) -> Roles:
+    """Return the donor's `roles`, since its state is valid only with them. Collective."""
+    statuses, all_roles = zip(*groups.gather([status, roles]), strict=True)
+    donor = choose_donor([MemberStatus(*each) for each in statuses]).donor
+    with received_from(donor):
+        return msgspec.convert(all_roles[donor], Roles)
+
+
 class StateTransfer:
     """The state transfer of one view. All members create it together."""
 
@@ -168,7 +179,7 @@ class StateTransfer:
             progress.take_over(MemberProgress(best.iterations, progress.last_due, last_result=last_result))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
-        is_donor = groups.rank == self._donor
+        self.is_donor = is_donor = groups.rank == self._donor
         sent = self._common_state(state) if state is not None and is_donor else None
         common = broadcast_object(sent, self._donor, groups)
         with received_from(self._donor):

@@ -490,6 +490,9 @@ class ModelTrace(msgspec.Struct, frozen=True):
         return f"the buckets follow the FX graph of the model, which reads {len(self.weights)} weights"
 
 
+NO_SAMPLE = ModelTrace(failure="attach got no sample")
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """All that a worker needs to know of a plan, besides the binaries.
 

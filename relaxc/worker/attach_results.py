@@ -6,11 +6,12 @@ import threading
 import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 from zlib import crc32
 
+import msgspec
 import torch
 
 from relaxc.build import native
@@ -18,8 +19,10 @@ from relaxc.comm.failure import FailureMonitor
 from relaxc.comm.process_groups import ProcessGroups
 from relaxc.comm.transport import TransportChoice
 from relaxc.model.parameters import ModelParameters
+from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.training_objects import OptimizerGroup, TrainingObjects
-from relaxc.plan.manifest import BodyPlan, Manifest
+from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace
+from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.host_slices import HostSlices, host_slices_of
 from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
@@ -64,6 +67,13 @@ class CheckedModel:
     def device(self) -> torch.device:
         """The device of the plan's kernels, states and messages."""
         return torch.device("cpu") if self.offloads else self.parameters.device
+
+    def with_trace(self, trace: ModelTrace | None) -> CheckedModel:
+        """Return the model with another trace, and with the roles that follow from it."""
+        roles = roles_of(self.training.model, trace)
+        described = tuple(replace(p, roles=roles[p.name]) for p in self.parameters.parameters)
+        compiled = msgspec.structs.replace(self.compiled, trace=trace)
+        return replace(self, compiled=compiled, parameters=replace(self.parameters, parameters=described))
 
 
 @dataclass(frozen=True)
@@ -130,6 +140,11 @@ class ScheduledPlan:
     def has_local_gradients(self) -> bool:
         """Whether some gradients differ between the workers after backward()."""
         return not all(body.has_replicated_gradient for body in self.manifest.bodies)
+
+    @property
+    def differing_parameters(self) -> list[Parameter]:
+        """The parameters whose weights may differ between the workers."""
+        return [p for p in self.parameters.parameters if self.bodies_by_name[p.name].replication != "replicated"]
 
     def weights_with(self, *replications: str) -> list[torch.Tensor]:
         """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""

@@ -6,6 +6,7 @@ A worker lasts from attach to detach. Each change of its state ends with `restar
     the script has loaded a checkpoint    restart(saved)
     the set of workers has changed        state = stop_for_membership_change(); restart(state, plan)
     the buckets take the observed order   restart(None, plan); restart(state)
+    a checkpoint has other roles          restart(None, plan); restart(saved)
 
 The set of workers changes only in elastic training.
 """
@@ -24,6 +25,7 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.model.parameters import is_first_process
 from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.manifest import ModelTrace
 from relaxc.worker.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.backward_pass import BackwardPass
 from relaxc.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
@@ -34,6 +36,7 @@ from relaxc.worker.metrics import RunMetrics
 from relaxc.worker.replica_average import ReplicaAverage
 from relaxc.worker.replicated_gradients import ReplicatedGradients
 from relaxc.worker.setup.argument_checks import AttachOptions
+from relaxc.worker.setup.attach_sequence import prepare
 from relaxc.worker.shared_skips import SharedSkips
 from relaxc.worker.skip_detector import SkipDetector
 from relaxc.worker.state.for_new_workers import fit_state
@@ -197,15 +200,27 @@ class BaseWorker:
         if (scheduled := schedule_in_order(self.plan, self.backward.order)) is None:
             return
         self.drain()
-        state, average = snapshot_keeping_exchanges(self.scheduled, self.connection), self.replica_average
-        self.connection.close()
-        free_device(self.connection)
-        with torch.inference_mode(False):
-            self.restart(None, connect_again(self.plan, scheduled, self.options))
+        state = snapshot_keeping_exchanges(self.scheduled, self.connection)
+        self._reconnect(self.checked, scheduled)
         self.restart(state)
-        self.replica_average.continue_from(average)
         if is_first_process(self.connection.groups.rank, self.checked.parameters):
             logger.info("step %d: %s", self.progress.iterations, scheduled.manifest.trace)
+
+    def change_roles(self, trace: ModelTrace | None) -> None:
+        """Start anew from the weights, with the roles in `trace`. Collective."""
+        self.drain(applies_received_rounds=False)
+        self._reconnect(self.checked.with_trace(trace))
+        self.steps_until_reorder = OBSERVED_STEP if lacks_order(self.plan, self.options) else 0
+
+    def _reconnect(self, checked: CheckedModel, scheduled: ScheduledPlan | None = None) -> None:
+        """Start anew from the weights, with these buckets or new ones. No exchange may be in flight. Collective."""
+        average = self.replica_average
+        self.connection.close()
+        free_device(self.connection)
+        scheduled = scheduled or prepare(checked, self.options, self.scheduled.hosts)  # It checks the free memory.
+        with torch.inference_mode(False):
+            self.restart(None, connect_again(self.connection, checked, scheduled, self.options))
+        self.replica_average.continue_from(average)
 
     def stop_for_membership_change(self) -> State:
         """Give up the exchanges in flight, and return the state for a `restart` with other workers."""

@@ -11,7 +11,7 @@ import torch
 from relaxc.comm.failure import FailureMonitor
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.plan.schedule.plan_schedule import Schedule
-from relaxc.worker.attach_results import ConnectedPlan, ScheduledPlan
+from relaxc.worker.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.setup.argument_checks import AttachOptions
 from relaxc.worker.setup.attach_sequence import join_workers, make_connection
 from relaxc.worker.setup.cross_rank_checks import failing_together
@@ -56,9 +56,10 @@ def _members(schedule: Schedule) -> list[set[int]]:
     return [set(bucket.parameters) for bucket in schedule.buckets]
 
 
-def connect_again(ended: ConnectedPlan, scheduled: ScheduledPlan, options: AttachOptions) -> ConnectedPlan:
-    """Connect the workers of a plan that has ended, with other buckets. Collective."""
-    checked, old = ended.checked, ended.connection
+def connect_again(
+    old: Connection, checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions
+) -> ConnectedPlan:
+    """Connect the workers of a connection that has ended, with other buckets. Collective."""
     if checked.device.type == "cuda":
         torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
     groups = join_workers(scheduled.manifest, options, has_runtime=True, gloo=old.groups.gloo)

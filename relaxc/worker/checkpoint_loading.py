@@ -7,11 +7,14 @@ In the first training forward pass after the model or an optimizer was loaded, t
     each rank has loaded its own entry     The run resumes with bitwise identical results.
     a rank has the entry of another rank   It continues as a copy of that rank. All residuals are cleared.
     a rank has no entry that fits          The plan restarts from the average of the weights in the models.
+
+A plan without a trace first takes the roles of the saved run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from relaxc.base.log import logger, warn_once
@@ -21,18 +24,16 @@ from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.base_worker import BaseWorker, Phase
 from relaxc.worker.checks.replica_checks import CHECKSUM
 from relaxc.worker.restart_agreement import gather_for_restart, prepare_new_start
+from relaxc.worker.state.entry_format import OTHER_WEIGHTS, layout_of_entry, progress_of_entry, state_of_entry
 from relaxc.worker.state.for_new_workers import depends_on_neighbours, without_residuals
-from relaxc.worker.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
-from relaxc.worker.state.state import State
-from relaxc.worker.state.state_dict_format import (
-    FORMAT,
-    USE_OPTIMIZER,
-    fit_saved,
-    from_state_dict,
-)
+from relaxc.worker.state.in_optimizer import Saved, forget_loads, loaded_entry
+from relaxc.worker.state.layout import Layout, first_with_other_roles, why_unfit, with_saved_roles
+from relaxc.worker.state.state import Progress, State
+from relaxc.worker.state.state_dict_format import USE_OPTIMIZER, fit_saved, from_state_dict, layout_of_state_dict
 
 LOAD = "load_state_dict()"
 FIRST_WRITE = "a function that changes the weights"
+STARTS_ANEW = "the plan starts anew from the weights in the model, since %s"
 
 
 class LoadReport(NamedTuple):
@@ -46,13 +47,15 @@ class LoadReport(NamedTuple):
     saved_checksum: int
     checksum: int
     """The checksum of the weights that are in the model now."""
+    needs_roles: bool
+    """Whether the plan must take the roles of the entry."""
 
 
 def finished_iterations(worker: BaseWorker) -> int:
     """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
     training = worker.training
     saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
-    return int(saved["iterations"] if saved else worker.progress.iterations)
+    return (progress_of_entry(saved) or worker.progress).iterations
 
 
 # --- restarting after a load
@@ -77,7 +80,7 @@ def restart_if_loaded(worker: BaseWorker, follows_pass: bool = False) -> None:
     if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
         warn_once("a member's plan doesn't restart after a load, so load a checkpoint before attach")
     elif has_state:
-        _take_progress(worker, saved or {})
+        _take_progress(worker, progress_of_entry(saved))
     elif not saved and worker.scheduled.manifest.only_compresses_gradients:
         worker.restart(None)
     else:
@@ -91,10 +94,28 @@ def _has_changed_initial_weights(worker: BaseWorker) -> bool:
     return any(gather_over_replica(worker.weights_checksum() != first, worker.checked.parameters))
 
 
-def _take_progress(worker: BaseWorker, saved: Saved) -> None:
-    if saved:
-        worker.progress.iterations = saved["iterations"]
-        worker.progress.last_due = dict(saved.get("last_due", {}))
+def _take_progress(worker: BaseWorker, saved: Progress | None) -> None:
+    if saved is not None:
+        worker.progress.iterations, worker.progress.last_due = saved.iterations, saved.last_due
+
+
+def _needs_roles(worker: BaseWorker, layout: Layout) -> bool:
+    """Whether the plan has only guessed the roles, and would treat a parameter differently with the saved roles."""
+    manifest = worker.checked.compiled
+    if not worker.training.optimizers or with_saved_roles(manifest.trace, layout) is manifest.trace:
+        return False
+    return first_with_other_roles(layout, manifest, worker.checked.parameters.parameters) is not None
+
+
+def _take_roles(worker: BaseWorker, layout: Layout) -> None:
+    """Connect the workers again, with the saved roles. Collective."""
+    worker.change_roles(with_saved_roles(worker.checked.compiled.trace, layout))
+    _log(worker, "the plan takes the roles of the parameters from the loaded state")
+
+
+def _log(worker: BaseWorker, message: str, *arguments: Any) -> None:
+    if is_first_process(worker.scheduled.hosts.rank, worker.scheduled.parameters):
+        logger.info(message, *arguments)
 
 
 def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call: str) -> None:
@@ -102,18 +123,23 @@ def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call
 
     `saved` is empty without an entry. `call` names the cause of the restart in errors.
     """
-    scheduled = worker.scheduled
+    scheduled, progress, layout = worker.scheduled, progress_of_entry(saved), layout_of_entry(saved)
     state, problem = _check_entry(saved, worker, follows_pass)
     is_own = saved.get("place") == scheduled.place
     checksums = saved.get("checksum", 0), worker.weights_checksum()
-    own = LoadReport(problem, saved.get("iterations", -1), is_own, *checksums)
+    needs_roles = not follows_pass and _needs_roles(worker, layout)
+    own = LoadReport(problem, -1 if progress is None else progress.iterations, is_own, *checksums, needs_roles)
     reports = [LoadReport(*report) for report in gather_for_restart(worker, call, own)]
-    if all(report.iterations >= 0 for report in reports):
-        _take_progress(worker, {**saved, "iterations": max(report.iterations for report in reports)})
+    if all(report.needs_roles for report in reports):
+        _take_roles(worker, layout)
+        _restart_together(worker, saved, follows_pass, call)
+        return
+    if progress is not None and all(report.iterations >= 0 for report in reports):
+        _take_progress(worker, replace(progress, iterations=max(report.iterations for report in reports)))
     if (reason := why_not_resumable(reports, scheduled)) or state is None:
         prepare_new_start(worker, call)
         worker.restart(None)
-        event = f"the plan starts anew from the weights in the model, since {reason}"
+        event = STARTS_ANEW % reason
     elif all(report.is_own for report in reports):
         worker.restart(state)
         event = "the plan resumes from each rank's own state"
@@ -121,24 +147,18 @@ def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call
         worker.restart(without_residuals(state, scheduled, worker.connection))
         event = "the plan resumes from the loaded state, without its compression errors"
     worker.checks.replicas.was_loaded = True
-    if worker.progress.iterations and is_first_process(scheduled.hosts.rank, scheduled.parameters):
-        logger.info("step %d: %s", worker.progress.iterations, event)
+    if worker.progress.iterations or saved:
+        _log(worker, "step %d: %s", worker.progress.iterations, event)
 
 
 def _check_entry(saved: Saved, worker: BaseWorker, follows_pass: bool) -> tuple[State | None, str]:
     """Return the state in an entry, or the reason why it doesn't fit. Nothing changes yet."""
     scheduled = worker.scheduled
-    if not saved:
-        return None, "the script has called load_state_dict() without a state of the plan"
-    if saved["plan"] != scheduled.manifest.hash:
-        return None, "the optimizer was saved with another plan"
-    if "state" not in saved:
-        return None, "the optimizer was saved without a complete state of the plan, for example within a step"
+    state, problem = state_of_entry(saved, scheduled)
+    if state is None:
+        return None, problem
     if follows_pass:
         return None, "relaxc has seen no forward pass between the load and the step"
-    if saved["state"]["format"] != FORMAT or saved["part"] != list(scheduled.parameters.part):
-        return None, "the state belongs to another shard or version of relaxc"
-    state = state_of_entry(saved)
     if saved["place"] != scheduled.place:
         state = without_residuals(state, scheduled, worker.connection)
     try:
@@ -156,7 +176,7 @@ def why_not_resumable(reports: Sequence[LoadReport], scheduled: ScheduledPlan) -
         return "the ranks have loaded optimizers of different steps"
     # A script may save the model only on rank 0, and an optimizer on each rank.
     if not {report.checksum for report in reports} <= {report.saved_checksum for report in reports}:
-        return "the model had other weights when the optimizer was saved"
+        return OTHER_WEIGHTS
     # With choco, rank 0 has a copy of rank 1's weights. The copy is wrong if rank 1 continues from another state.
     is_exact = all(report.is_own for report in reports) and not is_asynchronous
     if not is_exact and any(map(depends_on_neighbours, scheduled.manifest.bodies)):
@@ -173,26 +193,49 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
     if worker.options.is_fault_tolerant and worker.progress.iterations:
         message = "in elastic training, load_state_dict() can't be called after the run has begun to train"
         raise ExchangeError("RX0606", message, USE_OPTIMIZER)
+    layout = layout_of_state_dict(values, worker.scheduled.parameters)
+    if not worker.options.is_fault_tolerant and _needs_roles(worker, layout):
+        _take_roles(worker, layout)
+    if reason := why_unfit(layout, worker.scheduled):
+        _drop_state_dict(worker, reason)
+        return
     without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
-    worker.restart(from_state_dict(without_checksums, worker.scheduled, worker.connection))
+    state = from_state_dict(without_checksums, worker.scheduled, worker.connection)
+    unmatched = worker.checks.resumed.unmatched(values)  # before the state writes this worker's own weights
+    worker.restart(state)
     worker.checks.replicas.was_loaded = True
-    worker.checks.resumed.expect(values)
+    worker.checks.resumed.expected = unmatched
     worker.loads.plan_state = True
+
+
+def _drop_state_dict(worker: BaseWorker, reason: str) -> None:
+    """Start anew in place of a state with another layout. Raises ExchangeError (RX0606) in elastic training."""
+    if worker.options.is_fault_tolerant:
+        raise ExchangeError("RX0606", reason, USE_OPTIMIZER)
+    _log(worker, STARTS_ANEW, reason)
+    worker.loads.plan_state = False
+    if worker.scheduled.manifest.only_compresses_gradients:
+        worker.restart(None)
+    else:  # The restart waits for the next training pass, since the script may still load the weights.
+        worker.loads.weights = True
 
 
 # --- `relaxc.Exchange`, whose worker has neither a model nor an optimizer
 
 
 def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:
-    """Continue from a saved state, or from step 0 if this process has loaded none. Collective.
+    """Continue from a saved state, or from step 0 if this process has loaded none with its layout. Collective.
 
     Random numbers depend on the step, so processes at different steps would decode each other's messages wrongly.
     Raises ExchangeError (RX0606) on all processes if their steps differ, or if the state of any doesn't fit.
     """
     scheduled, connection = worker.scheduled, worker.connection
     state = error = None
+    reason = ""
     try:
-        state = None if saved is None else from_state_dict(saved, scheduled, connection)
+        if saved is not None:
+            reason = why_unfit(layout_of_state_dict(saved, scheduled.parameters), scheduled)
+            state = None if reason else from_state_dict(saved, scheduled, connection)
     except ExchangeError as caught:
         error = caught
     own = "a state that doesn't fit" if error else f"the state of step {0 if state is None else state.passes}"
@@ -204,5 +247,7 @@ def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:
         if other != own:
             message = f"rank {connection.groups.rank} has {own}, and rank {rank} has {other}"
             raise ExchangeError("RX0606", message, "load states of the same step on all processes")
-    if state is not None:
+    if reason:
+        _drop_state_dict(worker, reason)
+    elif state is not None:
         worker.restart(state)

@@ -1,7 +1,7 @@
 """Saves a plan's state: as an entry in the optimizer's `state_dict()`, or as a dictionary of its own.
 
-The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `last_due`
-from `Progress`. Between two steps, the first optimizer's entry also has:
+The entry of each optimizer (state/in_optimizer.py) has `format`, `plan` (the hash of the plan), `layout`
+(state/layout.py), and `iterations` and `last_due` from `Progress`. Between two steps, the first optimizer's entry has:
 
     state       this worker's `State`, with the weights that differ between the workers
     place       the list [this rank, worker of rank 0, worker of rank 1, ...]
@@ -21,13 +21,10 @@ from relaxc.worker.checkpoint_loading import restart_if_loaded
 from relaxc.worker.execution.optimizer_programs import Reached
 from relaxc.worker.state.counters import with_prefix
 from relaxc.worker.state.in_optimizer import LazySavedState, Saved
+from relaxc.worker.state.layout import encode_layout
 from relaxc.worker.state.snapshot import own_weights, snapshot_keeping_exchanges
-from relaxc.worker.state.state import State
-from relaxc.worker.state.state_dict_format import (
-    FORMAT,
-    INCOMPLETE,
-    to_state_dict,
-)
+from relaxc.worker.state.state import FORMAT, State
+from relaxc.worker.state.state_dict_format import INCOMPLETE, to_state_dict
 
 # --- saving with the optimizers
 
@@ -39,7 +36,8 @@ def make_entry(worker: BaseWorker, with_state: bool) -> LazySavedState | None:
     def read() -> Saved:
         # Another thread would race with the next step, and a forked process lacks the threads that exchange.
         is_safe = worker.connection.groups.traffic.is_in_training_thread()
-        return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
+        state = _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else {}
+        return head | {"layout": encode_layout(worker.scheduled.parameters)} | state
 
     return LazySavedState(read) if head["iterations"] else None
 
@@ -47,6 +45,7 @@ def make_entry(worker: BaseWorker, with_state: bool) -> LazySavedState | None:
 def _entry_without_state(worker: BaseWorker) -> dict[str, Any]:
     progress = worker.progress
     return {
+        "format": FORMAT,
         "plan": worker.scheduled.manifest.hash,
         "iterations": progress.iterations,
         "last_due": dict(progress.last_due),
@@ -85,7 +84,7 @@ def _entry_of(state: State, worker: BaseWorker) -> dict[str, Any]:
         # The workers are in different asynchronous rounds, and must agree on the number of the next one.
         state = state.updated(with_prefix(group, {f"runs/{block}": 0.0 for block in group.async_exchanges}))
     return {
-        "state": {"format": FORMAT, "shared": state.shared, "private": state.private, "passes": state.passes},
+        "state": {"shared": state.shared, "private": state.private, "passes": state.passes},
         "place": scheduled.place,
         "part": list(scheduled.parameters.part),
         "checksum": worker.weights_checksum(),
@@ -102,6 +101,7 @@ def state_dict(worker: BaseWorker) -> dict[str, Any]:
             restart_if_loaded(worker)
             worker.programs.quiesce()
             state = snapshot_keeping_exchanges(worker.scheduled, worker.connection)
+            state = state.updated(own_weights(worker.scheduled))
             if worker.programs.async_exchanges is not None:
                 # A worker that continued now could complete a round that a slower worker would still save as applied.
                 worker.programs.async_exchanges.barrier()

@@ -18,6 +18,8 @@ DIFFERENCES = {
     "groups": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker Adam",
     "connections": "RX0601: this worker differs in number of connections: the run has 1, the worker 2",
     "buckets": "RX0601: this worker differs in bucket",
+    "dtype": "RX0601: this worker differs in parameter: the run has 0.weight f32[50, 50] stride [50, 1], the worker 0.weight f64",
+    "memory format": "stride [50, 1], the worker 0.weight f32[50, 50] stride [1, 50]",
     "state": "RX0601: this worker differs in object of `state=`: the run has none, the worker LinearLR",
 }  # fmt: skip
 

@@ -39,7 +39,7 @@ REMEDY = "look at the data and the hardware of this worker, or lower the learnin
 
 CHECKSUM = "checksum/"
 """The start of the keys that `ResumedReplica` adds to the state of a plan."""
-OWN_FILE = "save the model and the optimizer of each worker in its own file"
+OWN_FILE = "save the optimizer of each worker in its own file"
 
 
 @dataclass
@@ -331,14 +331,12 @@ class ResumedReplica:
         """Return the entries for the state of the plan."""
         return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in self._current().items()}
 
-    def expect(self, state: Mapping[str, Any]) -> None:
-        """Note the checksums of a loaded state."""
+    def unmatched(self, state: Mapping[str, Any]) -> dict[str, int]:
+        """Return the checksums of a loaded state that become `expected`."""
         keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
         # A value that already matches is not checked again: a schedule-free optimizer changes it before the pass.
         current = self._current()
-        self.expected = {
-            kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)
-        }
+        return {kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)}
 
     def compare(self) -> None:
         """Raises ExchangeError (RX0674) if the weights differ from the `expected` weights."""
@@ -348,7 +346,7 @@ class ResumedReplica:
             raise ExchangeError(
                 "RX0674", f"rank {self._rank} resumes with other weights than it had when the plan's state was saved; "
                 "by this plan each worker has its own",
-                f"{OWN_FILE}; to start anew from common weights, don't load the plan's state",
+                "load the plan's state after the model; to start anew from common weights, don't load this state",
             )  # fmt: skip
         if differ:
             warn_once(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")

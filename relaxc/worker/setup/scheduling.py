@@ -18,7 +18,7 @@ from relaxc.model.trace.graph import as_sample
 from relaxc.model.trace.tracer import trace_model
 from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
 from relaxc.plan.enums import ExchangeKind
-from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
+from relaxc.plan.manifest import NO_SAMPLE, BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_statements
 from relaxc.plan.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
@@ -160,17 +160,15 @@ def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
 
 
 def trace_signature(manifest: Manifest) -> tuple[str, str]:
-    """Return a hash of the orders and the roles in the trace, or else the reason why there is no trace.
+    """Return a hash of the orders and the roles in the trace, and the reason why there is no graph, if any.
 
     The times in the trace are left out, since they depend on the size of the batch.
     """
-    trace = manifest.trace or ModelTrace(failure="attach got no sample")
-    if trace.failure:
-        return "", trace.failure
+    trace = manifest.trace or NO_SAMPLE
     names = list(trace.weights)
     reads = sorted(names, key=trace.needed)
     gradients = sorted(names, key=trace.ready)
-    return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), ""
+    return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), trace.failure
 
 
 def compare_traces(signatures: Sequence[Sequence[str]]) -> None:

@@ -1,7 +1,7 @@
 """Embeds the state of a plan in `optimizer.state_dict()`, under the key "relaxc".
 
 The value of this key is the optimizer's *entry*, not an `Entry` of tensor_entries.py.
-worker/checkpoint_saving.py makes it, and worker/checkpoint_loading.py uses it.
+worker/checkpoint_saving.py makes it, and entry_format.py reads it.
 
 A script may load its optimizer before a plan is attached. So once `note_loads` has run, each optimizer keeps the
 entry that it has loaded, until a plan takes it.
@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 
 from relaxc.base.torch_compat.objects import STATE_DICT_HOOKS, all_parameters
 from relaxc.model.training_objects import parameters_of
-from relaxc.worker.state.state import State
 
 KEY = "relaxc"
 Saved = Mapping[str, Any]
@@ -121,11 +120,6 @@ def _loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[tuple[
 def loaded_entry(model: nn.Module, optimizers: Sequence[Optimizer]) -> Saved | None:
     """Return the model's entry that the first optimizer has loaded, or else any other. None if none was loaded."""
     return next((hook.loaded[slot] for hook, slot in _loads(model, optimizers)), None)
-
-
-def state_of_entry(saved: Saved) -> State:
-    """Return the state in an entry that has one."""
-    return State(saved["plan"], saved["state"]["shared"], saved["state"]["private"], saved["state"]["passes"])
 
 
 def forget_loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:

@@ -39,11 +39,8 @@ def snapshot_keeping_exchanges(scheduled: ScheduledPlan, connection: Connection)
 
 def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
     """Return the keys `weight/` of a state: copies of the model's weights that differ between the workers."""
-    return {
-        WEIGHT + parameter.name: flat_view(weights).to("cpu", copy=True)
-        for parameter, weights in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
-        if scheduled.bodies_by_name[parameter.name].replication != "replicated"
-    }
+    weights = scheduled.parameters.local
+    return {WEIGHT + p.name: flat_view(weights[p.index]).to("cpu", copy=True) for p in scheduled.differing_parameters}
 
 
 def snapshot_dropping_exchanges(scheduled: ScheduledPlan, connection: Connection) -> State:

@@ -21,13 +21,15 @@ from relaxc.plan.manifest import BodyPlan
 from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
+FORMAT = 5
+"""The version of saved states. Raise it with each change of their keys or their meaning."""
 CONTROL = "control/"
 WEIGHT = "weight/"
 
 
 @dataclass(frozen=True)
 class State:
-    """The values that a plan keeps from one iteration to the next. Tensors are flat, in memory order."""
+    """The values that a plan keeps from one iteration to the next. Tensors are flat, in memory order (layout.py)."""
 
     plan: str
     """The hash of the plan that the values belong to."""

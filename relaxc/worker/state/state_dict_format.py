@@ -1,8 +1,8 @@
 """Converts between a `State` and the checkpoint format of `relaxed.state_dict()`, which any world size can load.
 
 The dictionary is flat. It has the keys of the state, each with the suffix `/rankR`, and the keys `workers`,
-`iterations`, `hosts` and `format`. If another number of workers loads it, each worker gets the replicated values, and
-the mean of each local value. `SavedState.worker_residual` explains the residuals.
+`iterations`, `hosts`, `layout` and `format`. If another number of workers loads it, each worker keeps its weights, and
+gets the replicated values and the mean of each local value. `SavedState.worker_residual` explains the residuals.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.model.parameters import ModelParameters
 from relaxc.plan.enums import WHOLE
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import ExchangePlan
@@ -25,15 +26,15 @@ from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange.buffers import real_type
 from relaxc.worker.execution.lockstep_group import LockstepGroup
 from relaxc.worker.state.counters import control_prefix
+from relaxc.worker.state.layout import Layout, decode_layout, encode_layout, why_other_model
 from relaxc.worker.state.sharding import DTensorConverter
-from relaxc.worker.state.state import State
+from relaxc.worker.state.state import FORMAT, WEIGHT, State
 from relaxc.worker.state.tensor_entries import KINDS, Entry, Key, entries, values_of_rank
 
 HOSTS = "hosts"
 """The key of the host of each rank, if the hosts were the workers."""
 STATE_DICT = "pass the result of relaxed.state_dict()"
 
-FORMAT = 4
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
 USE_OPTIMIZER = "in elastic training, load the model and the optimizer before attach"
@@ -178,19 +179,31 @@ def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledP
 
 def to_state_dict(state: State, scheduled: ScheduledPlan, connection: Connection) -> dict[str, Any]:
     """Return the dictionary of this worker's state. The values of sharded parameters become DTensors."""
-    return _converter(scheduled, connection).to_distributed(_with_rank(state, scheduled))
+    values = _converter(scheduled, connection).to_distributed(_with_rank(state, scheduled))
+    return values | {"format": FORMAT, "layout": encode_layout(scheduled.parameters)}
+
+
+def layout_of_state_dict(state_dict: Mapping[str, Any], parameters: ModelParameters) -> Layout:
+    """Return the layout of a dictionary. Raises ExchangeError (RX0606) unless it is a state for this model."""
+    if INCOMPLETE in state_dict:
+        raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
+    if state_dict.get("format", FORMAT) != FORMAT:
+        message = "the state was saved with another version of relaxc"
+        raise ExchangeError("RX0606", message, "load only the model and the optimizer")
+    types = {"format": int, "workers": int, "iterations": int, "layout": str}
+    if not all(isinstance(state_dict.get(key), kind) for key, kind in types.items()) or state_dict["workers"] < 1:
+        raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
+    layout = decode_layout(state_dict["layout"])
+    if difference := why_other_model(layout, parameters):
+        raise ExchangeError("RX0606", difference, "load a state of the same model")
+    return layout
 
 
 def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, connection: Connection) -> State:
-    """Return this worker's state from the dictionaries of one or several ranks.
+    """Return this worker's state from the dictionaries of one or several ranks. Their layout must fit.
 
-    Raises ExchangeError (RX0606) if the dictionary belongs to another plan or model.
+    Raises ExchangeError (RX0606) if the dictionary belongs to another plan.
     """
-    if INCOMPLETE in state_dict:
-        raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
-    numbers = [state_dict.get(key) for key in ("workers", "iterations")]
-    if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
-        raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
     local = _converter(scheduled, connection).to_local(state_dict)
     return _read(SavedState(local, scheduled), scheduled, connection)
 
@@ -200,8 +213,7 @@ def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) ->
 
     Raises ExchangeError (RX0606) unless the state has exactly the values that the connection needs.
     """
-    fitted = _read(SavedState(_with_rank(state, scheduled), scheduled), scheduled, connection)
-    return fitted.updated(state.where(lambda key: key.kind == "weight").values)
+    return _read(SavedState(_with_rank(state, scheduled), scheduled), scheduled, connection)
 
 
 def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConverter:
@@ -212,11 +224,7 @@ def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConve
 
 def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
     """Return a dictionary that has `state` as the state of this rank."""
-    common: dict[str, Any] = {
-        "format": FORMAT,
-        "workers": len(scheduled.hosts.by_rank),
-        "iterations": state.passes,
-    }
+    common: dict[str, Any] = {"workers": len(scheduled.hosts.by_rank), "iterations": state.passes}
     if scheduled.worker_hosts is not None:
         common[HOSTS] = torch.tensor(scheduled.worker_hosts.by_rank, device="cpu")
     return common | {str(Key(key, scheduled.hosts.rank)): value for key, value in state.values.items()}
@@ -228,6 +236,8 @@ def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -
     values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
     for group in connection.programs.lockstep_groups:
         values |= saved_scalars(saved, group, scheduled)
+    if saved.same_workers:
+        values |= {WEIGHT + p.name: saved.own(WEIGHT + p.name, p.elements) for p in scheduled.differing_parameters}
     return State.of(scheduled, values, saved.state["iterations"])
 
 

@@ -225,6 +225,8 @@ def test_lightning_is_blamed_only_if_it_runs_the_loop(pool: Pool, module: str, i
 
 
 def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[str, ...]) -> tuple[str, list[str]]:
+    """Load the plan's state first, so that the model of the checkpoint replaces this worker's own weights."""
+
     def parts() -> dict[str, Any]:
         found = {"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}
         return {f"{key}{rank if key in own_keys else ''}": value for key, value in found.items()}
@@ -234,8 +236,9 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
     train(model, optimizer, rank, range(6))
     state = relaxed.state_dict()
     dcp.save({**parts(), "relaxed": state}, checkpoint_id=folder)  # type: ignore[attr-defined]
-    dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
+    train(model, optimizer, rank, range(6, 7))
     relaxed.load_state_dict(state)
+    dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
     code = ""
     with warned() as texts:
         try:
@@ -248,7 +251,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
 
 @pytest.mark.slow
 @each_family
-def test_a_checkpoint_with_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
+def test_a_later_load_of_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
     codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}
     assert codes - {""} == (set() if family in EXCHANGE_GRADIENTS else {"RX0674"})
 

@@ -35,7 +35,7 @@ def resumed(rank: int, workers: int, spec: str) -> None:
     saved = through_a_file(
         {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "relaxed": relaxed.state_dict()}
     )
-    assert all(isinstance(v, (torch.Tensor, int, float)) for v in saved["relaxed"].values())
+    assert all(isinstance(v, (torch.Tensor, int, float, str)) for v in saved["relaxed"].values())
     for t in range(4, 8):
         loops.step(model, optimizer, rank, t)
     relaxed.detach()
@@ -139,7 +139,8 @@ def refusals(rank: int, workers: int) -> None:
         "not the state of a plan": {"model": 1},
         "belongs to another plan: it has no residual/": exact,
         "belongs to another plan": late,
-        "elements in the state": wide,
+        "another model: it has 0.bias[17] where this model has 0.bias[16]": wide,
+        "another version of relaxc": {**good, "format": 4},
         "another rank's keys": {k.replace(f"rank{rank}", "rank7"): v for k, v in good.items()},
         "does not use": {**good, "residual/elsewhere/rank0": torch.zeros(3)},
     }

@@ -95,7 +95,7 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
     saved = through_a_file(
         {"relaxed": relaxed.state_dict(), "model": model.state_dict(), "optimizer": optimizer.state_dict()}
     )
-    assert all(isinstance(v, (torch.Tensor, int, float)) for v in saved["relaxed"].values())
+    assert all(isinstance(v, (torch.Tensor, int, float, str)) for v in saved["relaxed"].values())
     for t in range(stop, 9):
         loops.step(model, optimizer, rank, t)
     for plan_first, trained in pairs((False, True), (2, 0) if stop % 2 else (0, 2)):
@@ -115,7 +115,7 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
         left, right = taken_up.state_dict(), relaxed.state_dict()
         assert left.keys() == right.keys()
         for key, value in left.items():
-            assert torch.equal(torch.as_tensor(value), torch.as_tensor(right[key])), key
+            assert torch.equal(value, right[key]) if isinstance(value, torch.Tensor) else value == right[key], key
         taken_up.detach()
     relaxed.detach()
 

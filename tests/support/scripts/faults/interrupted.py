@@ -35,6 +35,10 @@ PLACES = {
 
 def differing(respect, plan, model):
     """Return the plan, the optimizer and the `state=` of a worker that differs from the run in one respect, if any."""
+    if respect == "dtype":
+        model.double()
+    if respect == "memory format":
+        model[0].weight.data = model[0].weight.data.T
     parameters = list(model.parameters())
     groups = [parameters[::2], parameters[1::2]] if respect == "groups" else [parameters]
     optimizer = (torch.optim.RAdam if respect == "optimizer" else torch.optim.Adam)(
