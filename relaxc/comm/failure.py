@@ -263,7 +263,7 @@ class FailureMonitor:
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
-        self._exit_deadline = inf
+        self._delivery_deadline = inf
         self._detector.wait_sources.append(self._current_wait)
 
     @property
@@ -295,14 +295,15 @@ class FailureMonitor:
         self._detector.stop()
         self._log.stop()
 
-    def deliver_at_exit(self, drain: Callable[[], None]) -> None:
-        """After a successful run, let `drain` complete the exchanges in flight, for DELIVERY_TIMEOUT at most.
+    def deliver(self, drain: Callable[[], None]) -> None:
+        """After a successful run, let `drain` complete the messages in flight, within the timeout.
 
-        The other workers may need them: rank 0 saves the optimizer, with the mean in flight, while the others end.
+        The other workers may need them for their last steps, or to save the optimizer with the mean in flight.
         """
-        if not (self.has_failed or self._survivable or hasattr(sys, "last_value")):
-            self._exit_deadline = min(self._exit_deadline, time.monotonic() + DELIVERY_TIMEOUT)
-            with suppress(ExchangeError, TimeoutError):
+        if not (self.has_failed or hasattr(sys, "last_value")):
+            self._delivery_deadline = time.monotonic() + self._timeout
+            self.loop.count_calls = None  # This worker's loop has ended, so it can't be part of a deadlock.
+            with suppress(ExchangeError, CollectiveError, TimeoutError):
                 drain()
 
     @contextmanager
@@ -368,7 +369,7 @@ class FailureMonitor:
         """Called many times during any wait. Raises an error if the exchange of another worker has failed."""
         own_socket().record_wait()
         self._log.last_wait = time.monotonic()
-        if self._log.last_wait > self._exit_deadline:
+        if self._log.last_wait > self._delivery_deadline:
             raise TimeoutError
         if self._log.reports:
             self.on_failure(-1, -1, -1, OTHER_FAILED)
@@ -378,7 +379,7 @@ class FailureMonitor:
 
         Raises ExchangeError: RX0603, or RX0604 if the store is lost too.
         """
-        if self._exit_deadline < inf:  # This worker has finished, so a report would only end the others.
+        if self._delivery_deadline < inf:  # This worker has finished, so a report would only end the others.
             raise TimeoutError
         if self._failure is None:
             self._failure = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))

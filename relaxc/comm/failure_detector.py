@@ -400,6 +400,8 @@ class FailureDetector:
         """The collective function that the user has called, such as consensus()."""
         self.wait_sources: list[Callable[[], Wait | None]] = []
         """Functions that return a current wait of this worker. The detector's thread calls them."""
+        self.has_finished: Callable[[int], bool] = lambda _rank: False
+        """Whether a rank counts as lost because it has ended its plan, although its process may live on."""
         self._suspects: set[int] = set()
         self._found: dict[int, str] = {}
         self._has_asked_all = False
@@ -469,6 +471,8 @@ class FailureDetector:
         for rank in ranks:
             if reason := self.tracker[self.processes[rank]].verdict(self.silent):
                 self.declare_lost(rank, reason)
+            elif self.has_finished(rank):
+                self.declare_lost(rank, "it has ended its plan")
         for wait in waits:
             self._wait_log.update(wait.place, wait.since, lambda wait=wait: self._describe(wait.ranks))  # type: ignore[misc]
         return INTERVAL

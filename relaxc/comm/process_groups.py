@@ -154,6 +154,8 @@ class ProcessGroups:
     """See `Rendezvous.script_store`."""
     waiter: native.AbortableWaiter | None = None
     """In an elastic run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
+    gathers: dict[int, list[dist.Work]] = field(default_factory=dict)
+    """By tag, the messages of `start_gather` that are in flight."""
 
     def with_waiter(self) -> ProcessGroups:
         """Return these groups with a `waiter`. It needs the C++ runtime, and starts a thread for each wait."""
@@ -163,6 +165,7 @@ class ProcessGroups:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
         for name in ("gradients", "programs", "control", "more_gradients", "more_programs"):
             vars(self).pop(name, None)
+        self.gathers.clear()
 
     def abort(self) -> None:
         """Break the connections of these groups, so that waits for their messages fail at once, on all workers.
@@ -209,8 +212,8 @@ class ProcessGroups:
         # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
         return list(self.all_to_all(torch.stack([tensor] * self.workers)))
 
-    def start_gather(self, rows: torch.Tensor, tag: int) -> list[dist.Work]:
-        """Start to send this worker's row of `rows` to all others, and to receive their rows. Return the messages.
+    def start_gather(self, rows: torch.Tensor, tag: int) -> None:
+        """Start to send this worker's row of `rows` to all others, and to receive their rows, until `finish_gather`.
 
         The messages go directly to each worker, so they take one round trip and block no thread. They are no
         collective call, so their order among the collective calls doesn't matter.
@@ -219,9 +222,19 @@ class ProcessGroups:
         self.traffic.bytes_sent += len(peers) * rows[0].nbytes
         try:
             messages = [self.control.recv([rows[peer]], peer, tag) for peer in peers]
-            return messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
+            self.gathers[tag] = messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
+
+    def finish_gather(self, tag: int) -> None:
+        """Wait for the messages of `start_gather` with this tag, if any. Raises CollectiveError if one has failed."""
+        messages = self.gathers.pop(tag, [])
+        while messages:
+            self.collective(messages.pop, sent=0)
+
+    def finish_gathers(self) -> None:
+        for tag in list(self.gathers):
+            self.finish_gather(tag)
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Like `gather_tensors`, but with Gloo's all-gather, which can't be mistaken for another call of a peer."""

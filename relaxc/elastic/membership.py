@@ -185,7 +185,7 @@ class Membership:
         """The duration of the fastest recent iteration."""
         self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._announce_leave, self._leave_now)
         self._pid = os.getpid()
-        atexit.register(self._stop_threads)
+        atexit.register(self._at_exit)
         try:
             self._wait(lambda: self._has_store)
         except BaseException:
@@ -448,9 +448,27 @@ class Membership:
             while not agreement.has_left and self._has_store and time.monotonic() < end:
                 time.sleep(0.002)
 
+    def _at_exit(self) -> None:
+        """End without `close()`. Wait for slower members first, since the end of the view would abort their steps."""
+        end = time.monotonic() + self.limits.timeout
+        has_succeeded = not hasattr(sys, "last_value") and os.getpid() == self._pid
+        try:
+            while has_succeeded and time.monotonic() < end and self._has_slower_member():
+                own_socket().record_wait()
+                time.sleep(INTERVAL)
+        finally:
+            self._stop_threads()
+
+    def _has_slower_member(self) -> bool:
+        """Whether the view goes on, and one of its members answers that it has fewer iterations than this worker."""
+        if self.detector is None or self.current.has_ended:
+            return False
+        answers = ask([self.detector.processes[rank] for rank in self.detector.others]).values()
+        return any(isinstance(answer, Answer) and answer.iteration < self.iteration for answer in answers)
+
     def _stop_threads(self) -> None:
-        """Stop all threads of the membership. It is also called when the process ends without `close()`."""
-        atexit.unregister(self._stop_threads)
+        """Stop all threads of the membership."""
+        atexit.unregister(self._at_exit)
         if self.detector is not None:
             self.detector.stop()
         self.watcher.stop()

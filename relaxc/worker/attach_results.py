@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
-from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -27,6 +25,7 @@ from relaxc.plan.schedule.host_slices import HostSlices, host_slices_of
 from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.worker.connection_threads import ConnectionThreads
 from relaxc.worker.exchange.gradients import GradientBuckets
 from relaxc.worker.exchange.intra_host_mean import IntraHostMean
 from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
@@ -191,6 +190,7 @@ class Connection:
     """The most bytes that a worker has in flight over Gloo."""
     host: HostConnection | None = None
     """None if each process is a worker."""
+    _threads: ConnectionThreads | None = None
     _finalizer: weakref.finalize[..., Connection] | None = None
 
     @property
@@ -210,22 +210,23 @@ class Connection:
     # --- the threads
 
     def start(self) -> None:
-        """Start the remaining threads. All threads stop at the latest when this object is freed."""
-        engines = [*([self.host.mean.engine] if self.host else []), self.gradients.engine]
-        queues = [*engines, *filter(None, [self.programs.async_exchanges]), self.programs.engine]
-        self._finalizer = weakref.finalize(self, _stop, queues, self.failures)
+        """Start the remaining threads. If this object is freed, all threads stop after the messages in flight."""
+        engines = [*([self.host.mean.engine] if self.host else []), self.gradients.engine, self.programs.engine]
+        exchanges = self.programs.async_exchanges
+        self._threads = ConnectionThreads(engines, exchanges, self.all_groups, self.failures, self.sources)
+        self._finalizer = weakref.finalize(self, self._threads.stop_after_delivery)
         self.failures.start()
-        if self.programs.async_exchanges is not None:
-            self.programs.async_exchanges.start()
+        if exchanges is not None:
+            exchanges.start()
 
     @property
     def is_stopped(self) -> bool:
         return self._finalizer is None or not self._finalizer.alive
 
     def stop(self) -> None:
-        """End the threads."""
-        if self._finalizer is not None:
-            self._finalizer()
+        """End the threads at once."""
+        if self._threads is not None and self._finalizer is not None and self._finalizer.detach():
+            self._threads.stop()
 
     def close(self) -> None:
         """End the threads, and close the connections."""
@@ -234,15 +235,6 @@ class Connection:
             self.groups.abort()  # `lazy_gloo` says why
         for groups in self.all_groups:
             groups.close()
-
-
-def _stop(queues: Sequence[Any], failures: FailureMonitor) -> None:
-    if not threading.main_thread().is_alive():  # A script for DDP never calls detach().
-        for engine in (queue for queue in queues if isinstance(queue, native.Engine)):
-            failures.deliver_at_exit(engine.drain)
-    for queue in queues:
-        queue.stop()
-    failures.stop()
 
 
 class ConnectedPlan(NamedTuple):

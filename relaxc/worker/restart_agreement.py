@@ -30,9 +30,8 @@ def gather_for_restart(worker: BaseWorker, call: str, value: Any) -> list[Any]:
         groups = worker.connection.remaining_groups
         # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
         # trains on, and abort the process.
-        messages = groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
-        while messages:
-            groups.collective(messages.pop, sent=0)
+        groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
+        groups.finish_gather(RESTART_TAG)
         return [each for values in groups.gather(of_replica) for each in values]
 
 

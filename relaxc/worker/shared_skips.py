@@ -19,7 +19,6 @@ from functools import reduce
 from operator import or_
 
 import torch
-import torch.distributed as dist
 
 from relaxc.base.log import logger
 from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
@@ -89,7 +88,6 @@ class OptimizerSkips:
         self._period = max(SHORTEST_PERIOD, scheduled.manifest.longest_delay)
         self._interval = 0
         """`t // period` at the last report. The first exchange of each interval has a report."""
-        self._messages: list[dist.Work] = []
         device = scheduled.parameters.device
         on_cpu = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=device.type != "cpu")
         self._copy = None if device.type == "cpu" else CpuCopy(on_cpu, device)
@@ -172,7 +170,7 @@ class OptimizerSkips:
             host.leader_bytes += (workers - 1) * self._reports[0].nbytes
         if self._groups is not None:
             with suppress(CollectiveError):  # A worker may have ended after its last step. Exchanges notice a failure.
-                self._messages = self._groups.start_gather(self._reports, self._tag)
+                self._groups.start_gather(self._reports, self._tag)
 
     def _read_reports(self) -> None:
         self.drain()
@@ -196,9 +194,9 @@ class OptimizerSkips:
 
     def drain(self) -> None:
         """Wait for the reports in flight."""
-        with self._collective():
-            while self._messages:
-                self._connection.groups.collective(self._messages.pop, sent=0)
+        if self._groups is not None:
+            with self._collective():
+                self._groups.finish_gather(self._tag)
 
     def _collective(self) -> AbstractContextManager[None]:
         connection = self._connection

@@ -375,7 +375,8 @@ class AsyncExchange:
     def _drop(self, work: AsyncWork, t: int) -> None:
         """Discard a round that has failed. Its transfers may still write to the message buffers, so these are replaced.
 
-        Raises ExchangeError RX0622 if the exchange can't go on without the failed rank.
+        Raises ExchangeError RX0622 if the exchange can't go on without a failed rank. If the missing ranks have only
+        finished their loops, this worker makes its remaining steps alone.
         """
         self.in_flight = None
         self.stats.dropped += 1
@@ -384,8 +385,9 @@ class AsyncExchange:
         for transfer in self.transfers:
             for bucket in self.buckets:
                 self._cache.replace_buffers(bucket, transfer)
-        if kind := self.kind_for_all_ranks():
-            ranks = ", ".join(map(str, sorted(self.matchmaker.detector.lost)))
+        lost = self.matchmaker.detector.lost.keys()
+        if (kind := self.kind_for_all_ranks()) and not (lost and lost <= self._monitor.finished_ranks):
+            ranks = ", ".join(map(str, sorted(lost)))
             failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({first_line(work.error)})"
             message = f"rank {self._rank}: asynchronous {kind} {work.number} (block {self.block}) needs all ranks, and"
             raise WorkerLost("RX0622", f"{message} {failed}", LOST_WORKER_HELP)

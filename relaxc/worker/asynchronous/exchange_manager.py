@@ -79,6 +79,7 @@ class ExchangeManager:
         for exchange in self.exchanges:
             exchange.on_event = self._on_event
         groups.detector.wait_sources.append(self._current_wait)
+        groups.detector.has_finished = lambda rank: rank in monitor.finished_ranks
 
     def drop_silent_workers(self) -> None:
         """Shorten the failure detector's limit to SILENT seconds, if the plan can go on without a lost worker."""

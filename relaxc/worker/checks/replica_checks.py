@@ -5,13 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import chain, compress
 from typing import Any, NoReturn
 from zlib import crc32
 
 import torch
-import torch.distributed as dist
 
 from relaxc.base.log import logger, warn_once
 from relaxc.base.torch_compat.tensors import norm_of_each, tree_leaves
@@ -52,7 +50,6 @@ class PendingComparison:
     """The values from which this worker's checksum was computed, by their kind."""
     rows: torch.Tensor
     """i64[workers, n]: the checksum of each worker, followed by the bytes of its sketch if the drift is measured."""
-    messages: list[dist.Work]
     remaining: int = 0
     """The iterations until the comparison."""
 
@@ -156,8 +153,8 @@ class EqualReplicas:
         own = torch.tensor([crc32(repr(inputs).encode())], dtype=torch.int64, device="cpu")
         rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
         with failures.collective(iteration=lambda: iteration - 1, reraise=True):
-            messages = groups.start_gather(rows, CHECKSUM_TAG)
-        self._pending = PendingComparison(moment, inputs, rows, messages, delay)
+            groups.start_gather(rows, CHECKSUM_TAG)
+        self._pending = PendingComparison(moment, inputs, rows, delay)
 
     def finish(self) -> None:
         """Wait for the checksums in flight, and compare them."""
@@ -165,8 +162,7 @@ class EqualReplicas:
         if pending is None:
             return
         with connection.failures.collective(iteration=lambda: connection.gradients.passes - 1, reraise=True):
-            for message in pending.messages:
-                connection.groups.collective(partial(lambda work: work, message), sent=0)
+            connection.groups.finish_gather(CHECKSUM_TAG)
             totals, sketches = pending.rows[:, 0].tolist(), pending.rows[:, 1:]
             are_equal = len(set(totals)) == 1
             if sketches.numel():

@@ -28,6 +28,7 @@ from torch import nn
 from waiting import until
 from worker_processes import NEVER
 
+import relaxc
 from relaxc.comm import process_groups
 from relaxc.elastic.store import serve
 from relaxc.tools.hosts import in_host
@@ -134,6 +135,22 @@ def finish_early(job, log):
             limit_uplink(25_000)
         time.sleep(0.2 * job["rank"])  # rank 0 is ready to receive; else the test passes more easily
         step(model, optimizer, job["rank"])
+
+
+def end_without_detach(job, log):
+    """Worker 0 begins its last step when the test tells it. Worker 1 logs when it waits for this step at its exit."""
+    if "address" in job:
+        membership, wait = relaxc.membership(job["address"], min_workers=2), "relaxc.elastic.membership.ask"
+    else:
+        membership, wait = None, "relaxc.comm.failure.FailureMonitor.deliver"
+        join(job)
+    model, optimizer, relaxed = attach(job, check_every=job["steps"], membership=membership)
+    for number in range(job["steps"]):
+        if (job["rank"], number) == (0, job["steps"] - 1):
+            log.wait_for("go")
+        step(model, optimizer, job["rank"])
+    log("ended", iterations=relaxed.iterations)
+    control.call_before(wait, lambda: log("waiting"), lambda: True)
 
 
 def limit_uplink(bytes_per_second):
