@@ -16,7 +16,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from cases import pairs, some_of
 from families import FAMILIES
-from log_lines import logged
+from log_lines import logged, warned
 from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
@@ -83,7 +83,7 @@ def resumed_without_trace(rank: int, _workers: int, spec: str, way: str, folder:
     snapshot, wanted = whole.snapshot(), whole.train(SAVED, END)
     whole.model.detach()
     script = Script(spec, is_traced=False)
-    with logged() as lines:
+    with logged() as lines, warned() as warnings:
         if way == "as in the guide":
             state = {"model": script.model.state_dict(), key: None}
             dcp.load(state, checkpoint_id=folder)
@@ -94,6 +94,7 @@ def resumed_without_trace(rank: int, _workers: int, spec: str, way: str, folder:
                 script.model.attach()
             script.load(snapshot)
         found = script.train(SAVED, END)
+    assert not [text for text in warnings if "had to guess" in text]
     if spec != "asynchronous":
         loops.same(found, wanted)
     script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
