@@ -50,14 +50,18 @@ def compute(function: str, arguments: Sequence[Tensor], out: Tensor, key: int) -
 
 
 def _orthonormal(a: Tensor) -> Tensor:
-    """Return the result of Gram-Schmidt: Q of the QR decomposition in which the diagonal of R isn't negative."""
+    """Return the result of Gram-Schmidt: Q of the QR decomposition in which the diagonal of R isn't negative.
+
+    A zero row stays zero, unless all rows are zero. QR alone would fill it if `a` has a lower rank than its columns.
+    """
     if a.shape[0] < a.shape[1]:
         return _orthonormal(a.T).T
-    is_finite = a.isfinite().all()
+    is_finite, nonzero_rows = a.isfinite().all(), a.any(1, keepdim=True)
+    kept_rows = nonzero_rows | ~nonzero_rows.any()
     # QR would turn a zero column into a unit vector. That vector may select a row of the gradient that is always zero,
     # such as an unused token, and the next factor would then have a zero column again.
-    q, r = torch.linalg.qr(torch.where(a.any(0) & is_finite, a, _dense_columns(a)))
-    result: Tensor = q.mul_(_signs(r.diagonal(), is_finite))
+    q, r = torch.linalg.qr(torch.where(a.any(0) & is_finite, a, _dense_columns(a)).mul_(kept_rows))
+    result: Tensor = q.mul_(kept_rows).mul_(_signs(r.diagonal(), is_finite))
     return result
 
 

@@ -92,6 +92,18 @@ def test_orthonormal_is_gram_schmidt() -> None:
     np.testing.assert_allclose(of_matrix("orthonormal(weight)", TALL.T), q.T, atol=1e-12)
 
 
+@pytest.mark.parametrize("rows", [[7, 8], [0, 5], [2, 4, 5, 6, 8]])
+@pytest.mark.parametrize("columns", [[1, 1, 1, 1], [1, 0, 1, 0]])
+def test_orthonormal_keeps_zero_rows(rows: list[int], columns: list[int]) -> None:
+    """The result still spans the matrix. If there are enough other rows, its columns are still orthonormal."""
+    matrix = np.zeros_like(TALL)
+    matrix[rows] = TALL[rows] * columns
+    q = of_matrix("orthonormal(weight)", matrix)
+    assert np.flatnonzero(q.any(1)).tolist() == rows
+    np.testing.assert_allclose(q @ q.T @ matrix, matrix, atol=1e-12)
+    assert np.allclose(q.T @ q, np.eye(4)) == (len(rows) >= 4)
+
+
 @pytest.mark.parametrize("scale", [1e-200, 1.0, 1e200])
 def test_unit_columns_have_the_length_one_at_any_scale(scale: float) -> None:
     found = of_matrix("unit_columns(weight)", scale * TALL * [1, 0, 1, 1])
