@@ -31,6 +31,11 @@ WHOLE: Final = ("rows", "columns")
 """The extent of the parameter itself."""
 
 
+def is_vector(extent: Extent) -> bool:
+    """Return whether a tensor has a single row or column, whatever the shape of its parameter is."""
+    return 1 in extent
+
+
 def largest(*shapes: Shape) -> Shape:
     """Return the shape of a value that is computed from values of these shapes."""
     return max(shapes, key=tuple(Shape).index)

@@ -221,7 +221,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     writes_scalars: bool = False
     """Whether the kernel writes parameter scalars and not tensors."""
     computes_norm: bool = False
-    """Whether the kernel reduces tensors to parameter scalars, for which it needs whole parameters."""
+    """Whether the kernel reduces tensors of the extent `extent` to parameter scalars."""
     sends_weight_in_place: bool = False
     """Whether the weight's own memory may serve as the message, since it doesn't change until it has been sent."""
     sends_saved: int | None = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 from typing import Any
 
 import torch
@@ -20,6 +21,8 @@ from relaxc.plan.random_numbers import MASK64, SPLITMIX_ROUNDS, SPLITMIX_STEP
 
 RANDOM_CHUNK = 1 << 18
 """The number of random values that are drawn at once. This limits the size of the temporary integers."""
+NORM_CHUNK = 128
+"""The number of columns that `row_norms` squares at once. This limits the size of the temporary squares."""
 
 
 def as_matrix(values: Tensor, parameter: Parameter, extent: Extent) -> Tensor:
@@ -92,6 +95,14 @@ def _unit_columns(a: Tensor) -> Tensor:
     return scaled.div_(torch.linalg.vector_norm(scaled, dim=0).clamp_(min=torch.finfo(a.dtype).tiny))
 
 
+def _row_norms(a: Tensor) -> Tensor:
+    if a.is_cpu and not a.is_contiguous():  # torch vectorizes a sum along this dimension, but not a norm
+        parts = torch.split(a, NORM_CHUNK, 1)
+        return torch.sqrt(reduce(torch.add, (part.square().sum(1, keepdim=True) for part in parts)))
+    norms: Tensor = torch.linalg.vector_norm(a, dim=1, keepdim=True)
+    return norms
+
+
 def _newton_schulz(a: Tensor) -> Tensor:
     if a.shape[0] < a.shape[1]:
         return _newton_schulz(a.T).T
@@ -107,6 +118,7 @@ OF_ONE_MATRIX: dict[str, Callable[[Tensor], Tensor]] = {
     "T": torch.t,
     "orthonormal": _orthonormal,
     "unit_columns": _unit_columns,
+    "row_norms": _row_norms,
     "newton_schulz": _newton_schulz,
 }
 

@@ -291,7 +291,7 @@ def _matrix_workspace(kernel: FusedKernelPlan, members: Sequence[Parameter]) -> 
     """Return the bytes that torch allocates for a function of matrices. It works on one parameter at a time."""
     if kernel.matrix is None:
         return 0
-    copies = 0 if kernel.matrix.function in ("@", "T") else MATRIX_COPIES
+    copies = 0 if kernel.matrix.function in ("@", "T", "row_norms") else MATRIX_COPIES
     is_half = members[0].dtype in ("bf16", "f16")  # The user's tensors are then copied to f32.
     counts = [(a.extent, copies + (is_half and a.operand.kind in ON_DEVICE)) for a in kernel.matrix.arguments]
     return max(sum(count * resized(p, extent).elements * p.real_bytes for extent, count in counts) for p in members)

@@ -23,6 +23,7 @@ MEANINGS = {
     "ones": "`ones(m, n)` is a matrix of ones.",
     "orthonormal": "`orthonormal(a)` has the columns of a after Gram-Schmidt.",
     "unit_columns": "`unit_columns(a)` divides each column of a by its length.",
+    "row_norms": "`row_norms(a)` has the length of each row of a, in one column.",
     "singular": "`singular(a, r)` has the first r left singular vectors of a.",
     "newton_schulz": "`newton_schulz(a)` brings the singular values of a near to 1, as Muon does.",
     "dot": "`dot(a, b)` is the sum of the elements of `a * b`. It sends nothing.",

@@ -25,7 +25,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, owner_of, parameters_of
 from relaxc.model.weight_decay import EFFECTIVE_WEIGHT_DECAY, effective_weight_decay, unknown_decay_warning
-from relaxc.plan.enums import WHOLE, ExchangeKind
+from relaxc.plan.enums import WHOLE, ExchangeKind, is_vector
 from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import assign
 from relaxc.plan.topology.registry import has_dynamic_pairs
@@ -163,11 +163,12 @@ def check_meshes(model: nn.Module, parameters: ModelParameters) -> None:
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:
-    if any(kernel.computes_norm for kernel in program.fused_kernels):
+    if any(kernel.computes_norm and not is_vector(kernel.extent) for kernel in program.fused_kernels):
         raise ModelError(
             "RX0426",
             f"the spec uses the norm, dot, min or max of each parameter, and this worker has only a part of {name}",
-            "use a spec without norm, dot, min(x) and max(x), or clip with torch.nn.utils.clip_grad_norm_",
+            "use a spec without norm, dot, min(x) and max(x), or clip with torch.nn.utils.clip_grad_norm_. If the norm "
+            "of each part will do, write norm(row_norms(x))",
         )
     functions = (kernel.matrix.function for kernel in program.fused_kernels if kernel.matrix is not None)
     if function := next((each for each in functions if each in (*WHOLE, "newton_schulz")), None):

@@ -23,8 +23,8 @@ PART = "part of a DTensor"
 class DTensorConverter:
     """Converts the state of a plan between the flat values of this rank and DTensors.
 
-    A value with the shape of a parameter becomes a DTensor. `KINDS_OF_BLOCKS` and factors stay flat. Only the
-    same number of shards can load the state. For example, shard 1 of 2 of worker 0 saves:
+    A value with the shape of a parameter becomes a DTensor. `KINDS_OF_BLOCKS`, factors and norms stay flat. Only
+    the same number of shards can load the state. For example, shard 1 of 2 of worker 0 saves:
 
         residual/grad/bias/rank0           a DTensor
         owner/grad/bias/rank0/shard1.2     a flat tensor, which only shard 1 of 2 loads
@@ -36,13 +36,13 @@ class DTensorConverter:
         parameters: Sequence[Parameter],
         sources: Sequence[native.GradientSource],
         scalars: frozenset[str],
-        factors: frozenset[str],
+        of_shard: frozenset[str],
     ) -> None:
-        """`scalars` has the keys, without the rank, of values that are one number for a parameter. `factors` has the
-        keys of matrices with another extent than their parameter."""
+        """`scalars` has the keys, without the rank, of values that are one number for a parameter. `of_shard` has the
+        keys of the factors and scalars that each shard computes from its own elements."""
         pairs = zip(parameters, sources, strict=True)
         self._sources = {p.name: source for p, source in pairs if is_sharded(source.parameter)}
-        self._scalars, self._factors = scalars, factors
+        self._scalars, self._of_shard = scalars, of_shard
         parts = [shard_position(source.parameter)[0] for source in self._sources.values()]
         self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
 
@@ -52,10 +52,12 @@ class DTensorConverter:
 
     def _convert(self, key: Key, value: Any) -> tuple[str, Any]:
         source = self._source_of(key)
-        if source is None or not isinstance(value, torch.Tensor) or key.stem in self._scalars:
+        if source is None or not isinstance(value, torch.Tensor):
             return str(key), value
-        if key.kind in KINDS_OF_BLOCKS or key.stem in self._factors:
+        if key.kind in KINDS_OF_BLOCKS or key.stem in self._of_shard:
             return str(key._replace(part=shard_position(source.parameter))), value
+        if key.stem in self._scalars:
+            return str(key), value
         part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
         return str(key), as_dtensor(part, source.parameter)
 

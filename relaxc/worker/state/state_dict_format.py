@@ -15,7 +15,6 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import ModelParameters
-from relaxc.plan.enums import WHOLE
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import ExchangePlan
 from relaxc.plan.parameters import Parameter
@@ -218,8 +217,8 @@ def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) ->
 
 def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConverter:
     scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
-    factors = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.extent != WHOLE)
-    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars, factors)
+    of_shard = frozenset(entry.key for entry in entries(connection) if entry.depends_on_sharding)
+    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars, of_shard)
 
 
 def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:

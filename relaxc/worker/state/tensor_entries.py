@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
-from relaxc.plan.enums import OperandKind
+from relaxc.plan.enums import WHOLE, OperandKind
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.liveness import Version, outlives_iteration
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
@@ -90,6 +90,12 @@ class Entry:
     @property
     def is_residual(self) -> bool:
         return self.buffer.kind in RESIDUAL_KINDS
+
+    @property
+    def depends_on_sharding(self) -> bool:
+        """Whether each shard has a value of its own that is no part of a larger tensor: a factor, or a norm."""
+        flat, kernels = self.buffer.flat, self.bucket.program.fused_kernels
+        return any(kernel.computes_norm for kernel in kernels) if flat.is_scalar else flat.extent != WHOLE
 
     def is_error_state(self, scheduled: ScheduledPlan) -> bool:
         """Whether this is a state that is valid only together with the states of all other workers."""

@@ -51,10 +51,18 @@ def test_a_reduction_without_a_codec_gets_no_advice_to_change_the_codec(
         assert "RX0384" in warning and "offload=True" in warning and "use a codec" not in warning
 
 
-@pytest.mark.parametrize(("sides", "warnings"), [("25%, 1", 0), ("1, 100%", 0), ("rows, 1", 1), ("25%, 25%", 1)])
-def test_a_reduction_of_a_short_vector_is_not_reported(sides: str, warnings: int) -> None:
+@pytest.mark.parametrize(("sides", "warnings"), [("25%, 1", 0), ("1, 100%", 0), ("rows, 1", 0), ("25%, 25%", 1)])
+def test_a_reduction_of_a_vector_is_not_reported(sides: str, warnings: int) -> None:
     spec = f"algorithm a {{ grad = mean(grad) / dot(ones({sides}), 1)  step }}  relax with a"
     assert len(by_check(spec)) == warnings
+
+
+def test_the_advised_norm_is_not_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    spec = "algorithm scaled() {{ grad = mean(grad / {})  step }}  relax with scaled"
+    assert status(["check", spec.format("norm(grad)")]) == 0
+    assert "`norm(row_norms(x))`" in capsys.readouterr().err
+    advised = spec.format("norm(row_norms(grad))")
+    assert by_check(advised) == [] == at_attach(advised, 1 << 19)
 
 
 def test_the_command_shows_the_warning(capsys: pytest.CaptureFixture[str]) -> None:

@@ -82,6 +82,7 @@ class Writer:
             lambda: f"({part((shape[0], inner))} @ {part((inner, shape[1]))} / rows)",
             lambda: f"({part()} - {part()} / 2)",
             lambda: f"({part()} / (1 + norm({part(other)})))",
+            lambda: f"(row_norms({part((shape[0], inner))}) @ ones(1, {shape[1]}))",
             lambda: f"orthonormal({part()})",
             lambda: f"mean({part()}{self.draw.choice(['', ', compress = 8bit'])})",
         ]

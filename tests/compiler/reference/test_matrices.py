@@ -11,7 +11,7 @@ from reference_runs import program_of
 
 from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
-from relaxc.plan.matrix_functions import OF_ONE_MATRIX, compute
+from relaxc.plan.matrix_functions import NORM_CHUNK, OF_ONE_MATRIX, compute
 from relaxc.plan.parameters import Parameter
 
 SHAPES = ((7, 5), (3, 4, 2), (6,), (), (0, 3), (1, 9), (64, 3))
@@ -108,6 +108,12 @@ def test_orthonormal_keeps_zero_rows(rows: list[int], columns: list[int]) -> Non
 def test_unit_columns_have_the_length_one_at_any_scale(scale: float) -> None:
     found = of_matrix("unit_columns(weight)", scale * TALL * [1, 0, 1, 1])
     np.testing.assert_allclose(found, TALL / np.linalg.norm(TALL, axis=0) * [1, 0, 1, 1])
+
+
+def test_row_norms_has_the_norm_of_each_row() -> None:
+    a = np.random.default_rng(0).normal(size=(NORM_CHUNK + 9, 4))
+    np.testing.assert_allclose(first_state("row_norms(weight)", a.shape, a), np.linalg.norm(a, axis=1))
+    np.testing.assert_allclose(first_state("row_norms(weight.T)", a.shape, a), np.linalg.norm(a, axis=0))
 
 
 def test_singular_gives_the_strongest_left_vectors_and_then_zeros() -> None:
