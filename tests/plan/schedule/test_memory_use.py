@@ -67,6 +67,18 @@ def test_the_operands_and_results_of_products_need_memory_for_one_bucket_at_a_ti
     assert saved < 1 and workspace == pytest.approx(4 * EMBEDDING, abs=0.05)
 
 
+def test_a_function_of_the_gradient_is_computed_before_the_gradient_is_overwritten() -> None:
+    spec = """algorithm a {
+      let norms = row_norms(grad)
+      grad *= 2
+      let sums = mean(grad @ ones(columns, 1))
+      grad = mean(sums / norms) @ ones(1, columns)
+      step }
+    relax with a"""
+    _states, _in_flight, saved, _workspace, _total = count(spec, 4)
+    assert saved < 0.1
+
+
 @pytest.mark.parametrize(
     ("spec", "workers", "states", "in_flight"),
     [
