@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import torch
 from fixed_gradients import gradient, model_of, plan_of
-from matrix_specs import LOWRANK, MATRIX_SPECS, QUANTIZED
+from log_lines import warned
+from matrix_specs import LOWRANK, QUANTIZED
 from pool import Pool
 from reference_runs import program_of
 
@@ -99,8 +100,34 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("name", ["quantized", "own update"])
-def test_a_step_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
+@pytest.mark.parametrize("spec", ["low_rank", "dion"])
+def test_a_step_never_waits_for_the_gpu(pool: Pool, spec: str) -> None:
     """torch raises an error if the CPU waits."""
     gpu.needs_devices(2)
-    pool.run(without_a_wait, 2, MATRIX_SPECS[name])
+    pool.run(without_a_wait, 2, spec)
+
+
+def with_zeros_and_a_spike(rank: int, workers: int) -> None:
+    """The matrix is too large for a norm in one thread block, about which `attach` would warn."""
+    shapes, device = {"a": (600, 480)}, gpu.use_nccl()
+    model = model_of(shapes).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    with warned() as caught:
+        relaxed = plan_of("low_rank", shapes).attach(model, optimizer)
+    assert not [line for line in caught if "RX0384" in line]
+    for t in range(2):
+        optimizer.zero_grad()
+        given = gradient(rank, t, model["a"], 0) * (1e4 if (rank, t) == (1, 0) else 1)
+        given[: 590 * t] = 0
+        given[:, : 100 * t] = 0
+        model["a"].backward(given)
+        optimizer.step()
+    relaxed.detach()
+    found = model["a"].grad.cpu()
+    assert not found[:590].any() and not found[:, :100].any() and 0 < found.norm() < 2 * given.norm().item()
+    loops.same(*loops.everywhere([found], workers))
+
+
+def test_low_rank_keeps_zeros_and_drops_a_spike(pool: Pool) -> None:
+    gpu.needs_devices(2)
+    pool.run(with_zeros_and_a_spike, 2)

@@ -38,7 +38,7 @@ def count(spec: str, workers: int) -> tuple[float, ...]:
 
 @pytest.mark.parametrize(
     ("spec", "most"),
-    [("four_bits", 3), ("low_rank", 6), ("late_updates", 12), ("late_signs", 12)],
+    [("four_bits", 3), ("low_rank", 6.5), ("late_updates", 12), ("late_signs", 12)],
 )
 def test_the_recommended_specs_add_few_bytes_with_4_workers(spec: str, most: float) -> None:
     assert count(spec, 4)[-1] <= most

@@ -55,8 +55,13 @@ def drawn(parameter: Parameter, *seed: int) -> torch.Tensor:
 
 
 def gradient(parameter: Parameter, worker: int, t: int) -> torch.Tensor | None:
-    """Worker 0 has no gradient for one matrix in iteration 2."""
-    return None if (parameter.name, worker, t) == ("large", 0, 2) else drawn(parameter, worker + 1, t)
+    """In iteration 2, worker 0 has no gradient for one matrix. This gradient then has a spike, and then zeros."""
+    values = drawn(parameter, worker + 1, t)
+    if parameter.name != "large":
+        return values
+    if t == 4:
+        values[:20] = values[:, 100:] = 0
+    return {2: None, 3: 16 * values}.get(t, values) if worker == 0 else values
 
 
 class Layer(nn.Module):
