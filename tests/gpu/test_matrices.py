@@ -9,7 +9,7 @@ import pytest
 import torch
 from fixed_gradients import gradient, model_of, plan_of
 from log_lines import warned
-from matrix_specs import LOWRANK, QUANTIZED
+from matrix_specs import LOWRANK, MATRIX_SPECS, QUANTIZED
 from pool import Pool
 from reference_runs import program_of
 
@@ -100,11 +100,11 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize("spec", ["low_rank", "dion"])
-def test_a_step_never_waits_for_the_gpu(pool: Pool, spec: str) -> None:
+@pytest.mark.parametrize("name", ["low_rank", "own update"])
+def test_a_step_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
     """torch raises an error if the CPU waits."""
     gpu.needs_devices(2)
-    pool.run(without_a_wait, 2, spec)
+    pool.run(without_a_wait, 2, MATRIX_SPECS.get(name, name))
 
 
 def with_zeros_and_a_spike(rank: int, workers: int) -> None:

@@ -62,6 +62,7 @@ def fused_kernels_text(body: PathBody) -> list[str]:
     return [
         str(build_fused_kernel(f"fused{number}", body, fused_kernel, "f32").kernel)
         for number, fused_kernel in enumerate(body.fused_kernels)
+        if fused_kernel.matrix is None
     ]
 
 
