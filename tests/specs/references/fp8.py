@@ -1,4 +1,4 @@
-"""Gradients and their mean are rounded to floats of 8 bits (E4M3), each with error feedback."""
+"""Gradients and their mean are rounded to floats of 8 bits (E4M3), each with capped error feedback."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ from references.harness.team import Given, Team
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    return double_squeeze.rule(team, given, fp8, route="auto")
+    return double_squeeze.rule(team, given, fp8, route="auto", cap_block=512)

@@ -1,4 +1,4 @@
-"""Gradients and their mean are rounded to MXFP4, each with error feedback."""
+"""Gradients and their mean are rounded to MXFP4, each with capped error feedback."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ from references.harness.team import Given, Team
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    return double_squeeze.rule(team, given, mxfp4, route="auto")
+    return double_squeeze.rule(team, given, mxfp4, route="auto", cap_block=32)
