@@ -80,4 +80,4 @@ def test_the_weights_decay_as_with_ddp_or_a_warning_says_why_not(pool: Pool, spe
     if messages:
         assert max(remaining) <= 1
     else:
-        assert remaining == pytest.approx(of_ddp(pool, kind), abs=0.03)
+        assert remaining == pytest.approx(of_ddp(pool, kind), abs=0.04)

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.every_case
 CASES = pytest.mark.parametrize(("spec", "entry_point"), [(DDP, "wrapper"), *cases(ENTRY_POINTS, ["wrapper"])])
 PERIOD = 16
 """A layer is frozen after one such period. Its updates in flight may arrive in the second one."""
-ROUNDING = 1e-5
+ROUNDING = 3e-6
 IS_LIVE_ROW = (torch.arange(WIDTH) % 16 == 9)[:, None]
 """These two rows share their blocks with other rows, and `low_rank` has a higher rank than they have."""
 IS_LIVE_ELEMENT = torch.rand(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) < 0.5
