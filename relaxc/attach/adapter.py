@@ -66,7 +66,7 @@ class Adapter:
             self.watcher.after_exchange()
 
     def warn_of_unused(self, parameter: torch.Tensor, named: Iterable[tuple[str, torch.Tensor]]) -> None:
-        """Warn once that a parameter gets a mean, although it has no gradient here and maybe on no other worker."""
+        """Warn once that an unused parameter gets the mean gradient, which is zero if no worker has used it."""
         if not self._has_warned_of_unused:
             self._has_warned_of_unused = True
             logger.warning(

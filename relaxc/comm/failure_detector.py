@@ -401,7 +401,7 @@ class FailureDetector:
         self.wait_sources: list[Callable[[], Wait | None]] = []
         """Functions that return a current wait of this worker. The detector's thread calls them."""
         self.has_finished: Callable[[int], bool] = lambda _rank: False
-        """Whether a rank counts as lost because it has ended its plan, although its process may live on."""
+        """Returns whether a rank has ended its plan. Such a rank counts as lost, even if its process still runs."""
         self._suspects: set[int] = set()
         self._found: dict[int, str] = {}
         self._has_asked_all = False

@@ -449,7 +449,7 @@ class Membership:
                 time.sleep(0.002)
 
     def _at_exit(self) -> None:
-        """End without `close()`. Wait for slower members first, since the end of the view would abort their steps."""
+        """Stop the threads if the process exits without `close()`. Wait for slower members, or their steps abort."""
         end = time.monotonic() + self.limits.timeout
         has_succeeded = not hasattr(sys, "last_value") and os.getpid() == self._pid
         try:
@@ -460,7 +460,7 @@ class Membership:
             self._stop_threads()
 
     def _has_slower_member(self) -> bool:
-        """Whether the view goes on, and one of its members answers that it has fewer iterations than this worker."""
+        """Whether the view hasn't ended, and one of its members reports fewer iterations than this worker has made."""
         if self.detector is None or self.current.has_ended:
             return False
         answers = ask([self.detector.processes[rank] for rank in self.detector.others]).values()

@@ -1,4 +1,4 @@
-"""Tells how much of a weight an optimizer's step removes. A program reads it as `optimizer.effective_weight_decay`."""
+"""Computes `optimizer.effective_weight_decay`: the fraction of a weight that a step removes, divided by `lr`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def effective_weight_decay(optimizer: torch.optim.Optimizer, group: Mapping[str,
     """Return the fraction of a weight that a step removes, divided by `lr`, or None if it is unknown.
 
     It is unknown if the optimizer normalizes the decay with the gradient, as Adam does, or has a step size of its own,
-    as Prodigy does. The script may state it in the parameter group.
+    as Prodigy does. The key "effective_weight_decay" of the parameter group overrides the result.
     """
     if EFFECTIVE_WEIGHT_DECAY in group:
         return float(group[EFFECTIVE_WEIGHT_DECAY])
@@ -29,7 +29,7 @@ def effective_weight_decay(optimizer: torch.optim.Optimizer, group: Mapping[str,
 
 
 def _is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
-    kind = type(optimizer)  # A subclass may scale the step of its base class.
+    kind = type(optimizer)  # Only the exact class counts, since a subclass may scale the step of its base class.
     if kind.__module__.startswith("torch.optim") and group.get("decoupled_weight_decay"):
         return True
     return kind in (torch.optim.SGD, torch.optim.Adafactor) or DECOUPLED.fullmatch(kind.__name__) is not None

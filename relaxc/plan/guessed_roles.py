@@ -9,12 +9,12 @@ from dataclasses import replace
 from relaxc.plan.manifest import Manifest, ModelTrace
 from relaxc.plan.parameters import Parameter, assign
 
-LISTED = 3
-"""The most parameters that a list in a warning names."""
+MAX_LISTED = 3
+"""The maximum number of parameter names in each list of a warning."""
 
 
 def guess_warnings(manifest: Manifest, parameters: Sequence[Parameter], trace: ModelTrace | None) -> list[str]:
-    """Return a warning for each guessed role that the spec selects by. `trace` has given the parameters their roles."""
+    """Return a warning for each guessed role that the spec selects by. The parameters' roles come from `trace`."""
     trace = trace or ModelTrace(failure="the model was not traced with a sample")
     affected = defaultdict[str, list[Parameter]](list)
     for parameter, roles in _guessed_roles(parameters, trace).items():
@@ -27,8 +27,8 @@ def guess_warnings(manifest: Manifest, parameters: Sequence[Parameter], trace: M
 def _guessed_roles(parameters: Sequence[Parameter], trace: ModelTrace) -> dict[Parameter, set[str]]:
     """Return the roles that each parameter may have or lack by mistake.
 
-    Where the trace is silent, the class of a module says whether it is an embedding or a norm. But no class says which
-    layer is the last one.
+    If the trace has no roles for a parameter, the class of its module still shows whether it is an embedding or a norm.
+    But the classes don't show which layer runs last.
     """
     guessed = {p: set(trace.guessed.get(p.name, ())) for p in parameters}
     has_output = any("output" in roles for roles in trace.roles.values())
@@ -39,7 +39,7 @@ def _guessed_roles(parameters: Sequence[Parameter], trace: ModelTrace) -> dict[P
 
 
 def _decides(role: str, guessed: Collection[str], parameter: Parameter, manifest: Manifest) -> bool:
-    """Return whether `role` changes the statement of the parameter, if its other guessed roles are right or wrong."""
+    """Return whether `role` decides the parameter's statement, with the other guesses all right or all wrong."""
 
     def body(wrong: set[str]) -> list[int | None]:
         changed = replace(parameter, roles=tuple(wrong.symmetric_difference(parameter.roles)))
@@ -64,4 +64,4 @@ def _warning(role: str, parameters: Sequence[Parameter], affected: Sequence[Para
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:LISTED]) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")
+    return ", ".join(names[:MAX_LISTED]) + (f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else "")

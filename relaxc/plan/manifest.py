@@ -221,7 +221,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
     writes_scalars: bool = False
     """Whether the kernel writes parameter scalars and not tensors."""
     computes_norm: bool = False
-    """Whether the kernel reduces tensors of the extent `extent` to parameter scalars."""
+    """Whether the kernel reduces tensors to parameter scalars. `extent` then describes these tensors."""
     sends_weight_in_place: bool = False
     """Whether the weight's own memory may serve as the message, since it doesn't change until it has been sent."""
     sends_saved: int | None = None
@@ -524,7 +524,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     cautions: tuple[str, ...] = ()
     """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
     is_from_library: bool = False
-    """Whether the spec is one of the library's, which are written for any model."""
+    """Whether the spec is from the library. It is then written for any model, so unused statements get no warning."""
     trace: ModelTrace | None = None
     """The order of the weights in buckets. Without a trace it is the reverse order of registration."""
     architectures: tuple[str, ...] = ()

@@ -55,7 +55,7 @@ def compute(function: str, arguments: Sequence[Tensor], out: Tensor, key: int) -
 def _orthonormal(a: Tensor) -> Tensor:
     """Return the result of Gram-Schmidt: Q of the QR decomposition in which the diagonal of R isn't negative.
 
-    A zero row stays zero, unless all rows are zero. QR alone would fill it if `a` has a lower rank than its columns.
+    A zero row stays zero, unless all rows are zero. QR alone would fill such a row if `a` is rank-deficient.
     """
     if a.shape[0] < a.shape[1]:
         return _orthonormal(a.T).T

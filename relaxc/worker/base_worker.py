@@ -213,11 +213,11 @@ class BaseWorker:
         self.steps_until_reorder = OBSERVED_STEP if lacks_order(self.plan, self.options) else 0
 
     def _reconnect(self, checked: CheckedModel, scheduled: ScheduledPlan | None = None) -> None:
-        """Start anew from the weights, with these buckets or new ones. No exchange may be in flight. Collective."""
+        """Start anew from the weights, with `scheduled` or a new schedule. No exchange may be in flight. Collective."""
         average = self.replica_average
         self.connection.close()
         free_device(self.connection)
-        scheduled = scheduled or prepare(checked, self.options, self.scheduled.hosts)  # It checks the free memory.
+        scheduled = scheduled or prepare(checked, self.options, self.scheduled.hosts)  # needs the memory freed above
         with torch.inference_mode(False):
             self.restart(None, connect_again(self.connection, checked, scheduled, self.options))
         self.replica_average.continue_from(average)

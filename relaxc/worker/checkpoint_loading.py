@@ -209,7 +209,7 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
 
 
 def _drop_state_dict(worker: BaseWorker, reason: str) -> None:
-    """Start anew in place of a state with another layout. Raises ExchangeError (RX0606) in elastic training."""
+    """Drop a state whose layout doesn't fit, and start anew. Raises ExchangeError (RX0606) in elastic training."""
     if worker.options.is_fault_tolerant:
         raise ExchangeError("RX0606", reason, USE_OPTIMIZER)
     _log(worker, STARTS_ANEW, reason)
@@ -224,7 +224,7 @@ def _drop_state_dict(worker: BaseWorker, reason: str) -> None:
 
 
 def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:
-    """Continue from a saved state, or from step 0 if this process has loaded none with its layout. Collective.
+    """Continue from a saved state, or from step 0 if there is none or its layout doesn't fit. Collective.
 
     Random numbers depend on the step, so processes at different steps would decode each other's messages wrongly.
     Raises ExchangeError (RX0606) on all processes if their steps differ, or if the state of any doesn't fit.

@@ -1,7 +1,8 @@
 """Saves a plan's state: as an entry in the optimizer's `state_dict()`, or as a dictionary of its own.
 
 The entry of each optimizer (state/in_optimizer.py) has `format`, `plan` (the hash of the plan), `layout`
-(state/layout.py), and `iterations` and `last_due` from `Progress`. Between two steps, the first optimizer's entry has:
+(state/layout.py), and `iterations` and `last_due` from `Progress`. Between two steps, the first optimizer's entry also
+has:
 
     state       this worker's `State`, with the weights that differ between the workers
     place       the list [this rank, worker of rank 0, worker of rank 1, ...]

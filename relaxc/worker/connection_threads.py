@@ -22,7 +22,7 @@ COLLECTOR_WAIT = 1.0
 
 @dataclass(frozen=True)
 class ConnectionThreads:
-    """The parts of a `Connection` that outlive it until its threads have stopped. None may refer to the model."""
+    """The parts of a `Connection` that outlive it until its threads have stopped. They must not refer to the model."""
 
     engines: Sequence[native.Engine]
     """The engines of the synchronous exchanges."""
@@ -47,7 +47,7 @@ class ConnectionThreads:
             self.stop()
         elif not threading.main_thread().is_alive():  # Python starts no thread at its exit.
             self._deliver_and_stop()
-        else:  # The other workers may first need a collective call of this process's script.
+        else:  # The script must go on, since the other workers may be waiting for its next collective call.
             delivery = threading.Thread(target=self._deliver_and_stop, name="relaxc delivery", daemon=False)
             delivery.start()
             delivery.join(COLLECTOR_WAIT)
@@ -59,7 +59,7 @@ class ConnectionThreads:
             self.stop()
 
     def _drain(self) -> None:
-        """Wait for all messages, except asynchronous rounds. Their peers drop them."""
+        """Wait for all messages, except those of asynchronous rounds, which the other workers drop."""
         for engine in self.engines:
             engine.drain()
         for groups in self.groups:

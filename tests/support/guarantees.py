@@ -32,8 +32,8 @@ GUARANTEES = (
     "freed models",
 )  # fmt: skip
 ENTRY_POINTS = ("wrapper", "attach", "elastic")
-LONGEST = {"period": 8, "warmup": 8, "start": 8, "epoch": 4, "double": 8, "longest": 4, "late": 3}
-"""Bounds for the settings of OTHERS, so that a short run has several rounds and reaches the last phase."""
+MAX_SETTINGS = {"period": 8, "warmup": 8, "start": 8, "epoch": 4, "double": 8, "longest": 4, "late": 3}
+"""Upper bounds for the settings of OTHERS, so that a short run has several rounds and reaches the last phase."""
 TOKENS, USED_TOKENS, WIDTH, OUTPUTS = 256, 64, 32, 8
 """The layers are just large enough for the selectors of `late_updates` and `low_rank`."""
 
@@ -58,8 +58,8 @@ def skip_if_lacked(name: str, guarantee: str) -> None:
 def plan_of(name: str) -> relaxc.Plan:
     text = pipeline.read_spec(name).text
     shortened = re.sub(
-        rf"\b({'|'.join(LONGEST)}) = (\d+)\b",
-        lambda found: f"{found[1]} = {min(int(found[2]), LONGEST[found[1]])}",
+        rf"\b({'|'.join(MAX_SETTINGS)}) = (\d+)\b",
+        lambda found: f"{found[1]} = {min(int(found[2]), MAX_SETTINGS[found[1]])}",
         text,
     )
     return loops.plan(name if name in RECOMMENDED or shortened == text else shortened)
@@ -96,7 +96,7 @@ def steps_of(name: str, count: int, first: int = 0) -> Iterator[int]:
 
 
 class Network(nn.Module):
-    """Maps a token to a vector. Its `layers` are residual, so the model learns also if they don't."""
+    """Maps a token to a vector. Its `layers` have skip connections, so the model learns even if they are frozen."""
 
     def __init__(self, *layers: str) -> None:
         super().__init__()

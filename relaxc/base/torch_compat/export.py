@@ -45,7 +45,7 @@ def ignore_compiled_modules() -> None:
 
 @contextmanager
 def answering_guards(answer: Callable[[type], Any]) -> Iterator[None]:
-    """Call `answer` with bool, int or float where the block needs the value of a symbol that torch.export lacks."""
+    """Resolve each data-dependent guard with `answer`, which gets the type of the value: bool, int or float."""
     from torch.fx.experimental.sym_node import SymNode
 
     guards = {kind: getattr(SymNode, f"guard_{kind.__name__}") for kind in (bool, int, float)}
@@ -67,7 +67,7 @@ def _guard_or_answer(node: Any, guard: Any, kind: type, answer: Callable[[type],
         return guard(node, *place)
     except GuardOnDataDependentSymNode:
         value = answer(kind)
-    if kind is int:  # It may be a size, so the shapes of other tensors must agree with it.
+    if kind is int:  # The value may be a size, so the shapes of other tensors must agree with it.
         bounds = node.shape_env.bound_sympy(node.expr)
         value = int(sorted([bounds.lower, value, bounds.upper])[1])
         torch._check(torch.SymInt(node) == value)  # type: ignore[no-untyped-call]

@@ -1,6 +1,6 @@
 """Invents answers to the *questions* of a forward pass: the places where Python needs a value that a trace lacks.
 
-A question is a place in the code, together with the calls that lead to it, so a loop asks the same question again.
+A question is identified by its call stack, so each iteration of a loop asks the same question.
 branches.py chooses the answers.
 """
 
@@ -31,7 +31,7 @@ ANSWERS: dict[type, tuple[Any, ...]] = {bool: (True, False), int: (1, 0), float:
 WHILE_REPEATS = 8
 """How often a question in a `while` loop gets the same answer. It then gets the next answer, so that the loop ends."""
 MOST_SYMBOLS = 1024
-"""The longest list of integers that stays symbolic. Such a list may have the sizes for a `split`."""
+"""The maximum length of a `tolist()` whose integers stay symbolic. They may be the sizes for a `split`."""
 
 
 class Choices(NamedTuple):
@@ -40,8 +40,8 @@ class Choices(NamedTuple):
     indices: Mapping[int, int]
     """By question, an index in `ANSWERS`. The other questions get the first answer."""
     has_symbols: bool
-    """Whether `item()` returns a symbol, as usual under torch.export. A comparison of the symbol is then a question of
-    its own, so no threshold can hide a branch. But a library, such as json, may accept only real numbers."""
+    """Whether `item()` returns a symbol, as usual under torch.export. Each comparison of the symbol is then a question,
+    so both of its branches are traced for any threshold. But a library, such as json, may accept only plain numbers."""
 
 
 class Answers(TorchFunctionMode):
@@ -54,13 +54,13 @@ class Answers(TorchFunctionMode):
         self.gave_symbols = False
         self.called_all_members = False
         self.are_rejected = False
-        """Whether a function that has asked a question has raised an error itself, as an `assert` does."""
+        """Whether the model has rejected the answers: a function that asked a question raised, as an `assert` does."""
         self.choices = choices
         self._repeats = Counter[int]()
         self._askers: set[CodeType] = set()
 
     def call(self, function: Callable[[], Any]) -> Any:
-        """Return the result of `function`, whose questions get invented answers. This method changes torch."""
+        """Call `function`, and answer its questions. This method patches torch, so it must run in a forked process."""
         nn.ModuleList.__getitem__ = partialmethod(_member, self, nn.ModuleList.__getitem__)  # type: ignore[assignment]
         try:
             with self, answering_guards(self._answer):
@@ -72,7 +72,7 @@ class Answers(TorchFunctionMode):
             raise
 
     def with_guesses(self, trace: ModelTrace) -> ModelTrace:
-        """Mark the output layers in lists as guesses, if the call has run all members in place of one."""
+        """Mark the role `output` as a guess for the layers in an nn.ModuleList, if `_member` has called all of them."""
         in_lists = (name for name in trace.roles if any(part.isdecimal() for part in name.split(".")))
         outputs = [name for name in in_lists if self.called_all_members and "output" in trace.roles[name]]
         return msgspec.structs.replace(trace, guessed=dict.fromkeys(outputs, ("output",)))

@@ -1,4 +1,4 @@
-"""Traces each branch that an invented answer opens, and merges the traces.
+"""Traces each data-dependent branch of a forward pass, and merges the traces. answers.py defines the terms.
 
 An invented answer may lead to an error, skip a layer, or return early. So each question gets each of its answers.
 A role counts as known only if all branches that train the weight agree on it.
@@ -14,7 +14,7 @@ from relaxc.plan.manifest import ModelTrace
 
 
 class Attempt(NamedTuple):
-    """The result of one export. `Answers` describes the last three fields."""
+    """The result of one export. The last three fields come from `Answers`, which describes them."""
 
     trace: ModelTrace
     reads: int = 0
@@ -37,7 +37,7 @@ class Attempt(NamedTuple):
         return bool(self.trace.failure) and not self.is_rejected
 
     def is_like(self, other: Attempt) -> bool:
-        """Return whether both attempts have done the same, as far as the roles are concerned."""
+        """Return whether both attempts agree in all that affects the roles."""
         own, others = ((a.trace.failure, a.trace.roles, a.trained, a.reads, a.questions) for a in (self, other))
         return own == others and not self.is_rejected
 
@@ -46,7 +46,7 @@ _Tried = list[tuple[Choices, Attempt]]
 
 
 def trace_branches(export: Callable[[Choices], Attempt], matrices: Collection[str]) -> ModelTrace:
-    """Return the trace of a model, which `export` traces with the given answers. It trains the `matrices`."""
+    """Return the merged trace. `export` traces the model with given answers. `matrices` names its trained matrices."""
     attempts = _explore_all(export, has_symbols=True)
     has_failed = all(each.trace.failure for each in attempts)
     if any(each.gave_symbols and (has_failed or each.hides_branch) for each in attempts):
@@ -64,13 +64,13 @@ def _explore_all(export: Callable[[Choices], Attempt], has_symbols: bool) -> lis
 
 
 def _explore(export: Callable[[Choices], Attempt], choices: Choices, attempt: Attempt, settled: int) -> _Tried:
-    """Try the other answers to the questions of `attempt`, from the last one back to the first `settled` ones.
+    """Try the other answers to the questions of `attempt`, last question first. Skip the first `settled` questions.
 
-    If an answer changes nothing, as that for a logged value, it isn't combined with the answers to later questions.
+    If an answer changes nothing, as for a value that is only logged, it isn't combined with answers to later questions.
     """
     tried = [(choices, attempt)]
     for position, (question, count) in reversed(list(enumerate(attempt.questions.items()))[settled:]):
-        # The last of equal attempts keeps the answers that have changed, which `if a or b:` needs.
+        # A tie goes to the latest attempt, so that changed answers add up. `if a or b:` needs both to be false.
         best_choices, best = max(reversed(tried), key=lambda pair: pair[1].size)
         for index in sorted(set(range(count)) - {choices.indices.get(question, 0)}):
             changed = best_choices._replace(indices={**best_choices.indices, question: index})

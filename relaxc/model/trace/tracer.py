@@ -35,7 +35,7 @@ from relaxc.plan.parameters import plain_name
 LIMIT = "RELAXC_TRACE_SECONDS"
 """The environment variable with the time limit of a trace. 0 turns tracing off."""
 MOST_ATTEMPTS = 64
-"""The most exports of one trace."""
+"""The maximum number of calls of torch.export for one model."""
 
 
 def trace_model(model: nn.Module, get_sample: Callable[[], Sample]) -> ModelTrace:

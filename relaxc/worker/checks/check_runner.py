@@ -65,7 +65,7 @@ class CheckRunner:
             self._first = {}
 
     def _warn_of_guessed_roles(self) -> None:
-        """Warn after the first step and not in attach, since the script may still load a state that has the roles."""
+        """Warn of guessed roles. This waits for the first step, since the script may load the roles after attach."""
         manifest, parameters = self._checked.compiled, self._checked.parameters
         if is_first_process(self._connection.groups.rank, parameters):
             for message in guess_warnings(manifest, parameters.parameters, manifest.trace):

@@ -328,7 +328,7 @@ class ResumedReplica:
         return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in self._current().items()}
 
     def unmatched(self, state: Mapping[str, Any]) -> dict[str, int]:
-        """Return the checksums of a loaded state that become `expected`."""
+        """Return the checksums in a loaded state that differ from the current ones. They are meant for `expected`."""
         keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
         # A value that already matches is not checked again: a schedule-free optimizer changes it before the pass.
         current = self._current()

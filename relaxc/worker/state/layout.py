@@ -26,7 +26,7 @@ class SavedParameter(msgspec.Struct, frozen=True, array_like=True):
     shape: tuple[int, ...]
     dtype: str
     memory_order: tuple[int, ...]
-    """The dimensions that are longer than 1, from the largest stride to the smallest. Empty if it is contiguous."""
+    """The dimensions that are longer than 1, by descending stride. Empty for a contiguous parameter."""
     roles: tuple[str, ...]
 
 
@@ -61,7 +61,7 @@ def why_other_model(layout: Layout, parameters: ModelParameters) -> str:
 
 
 def why_unfit(layout: Layout, scheduled: ScheduledPlan) -> str:
-    """Return why a state with this layout doesn't fit the plan, or an empty string. Each way to load a state asks."""
+    """Return why a state with this layout doesn't fit the plan, or an empty string."""
     if reason := why_other_model(layout, scheduled.parameters):
         return reason
     for saved, own in zip(layout, _layout_of(scheduled.parameters), strict=True):
@@ -77,7 +77,7 @@ def why_unfit(layout: Layout, scheduled: ScheduledPlan) -> str:
 
 
 def first_with_other_roles(layout: Layout, manifest: Manifest, parameters: Sequence[Parameter]) -> Parameter | None:
-    """Return the first parameter that the plan would treat differently with its saved roles. It has these roles."""
+    """Return the first parameter whose saved roles would change the plan, as a copy that has the saved roles."""
     roles = {p.name: p.roles for p in layout}
     saved = [replace(p, roles=roles.get(p.name, p.roles)) for p in parameters]
     selectors, has_matrices = [body.selector for body in manifest.bodies], manifest.has_matrices
@@ -89,7 +89,7 @@ def first_with_other_roles(layout: Layout, manifest: Manifest, parameters: Seque
 
 
 def with_saved_roles(trace: ModelTrace | None, layout: Layout) -> ModelTrace | None:
-    """Return `trace` with the roles of a saved run, unless it has roles. They are more reliable than a guess."""
+    """Add the saved roles to `trace` if it has no roles, since the saved roles are more reliable than a guess."""
     if not layout or (trace is not None and trace.roles):
         return trace
     return msgspec.structs.replace(trace or NO_SAMPLE, roles={p.name: p.roles for p in layout})

@@ -22,7 +22,7 @@ from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
 FORMAT = 5
-"""The version of saved states. Raise it with each change of their keys or their meaning."""
+"""The version of saved states. Increment it with each change of their keys or their meaning."""
 CONTROL = "control/"
 WEIGHT = "weight/"
 

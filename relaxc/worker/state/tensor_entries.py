@@ -93,7 +93,7 @@ class Entry:
 
     @property
     def depends_on_sharding(self) -> bool:
-        """Whether each shard has a value of its own that is no part of a larger tensor: a factor, or a norm."""
+        """Whether each shard computes its own value, such as a factor or a norm, and not a slice of a larger tensor."""
         flat, kernels = self.buffer.flat, self.bucket.program.fused_kernels
         return any(kernel.computes_norm for kernel in kernels) if flat.is_scalar else flat.extent != WHOLE
 

@@ -28,7 +28,7 @@ STEPS, CORRUPT_STEP = 48, 12
 MAX_NORM, LARGE_NORM = 2, 10
 """The ordinary gradients have a norm of about 1."""
 CORRUPTIONS = {"skipped spike": 1e4, "clipped spike": 1e4, "skipped NaN": math.nan}
-"""The factor of the targets of one worker."""
+"""The factor by which one worker multiplies the targets of the corrupt batch."""
 
 
 class Outcome(NamedTuple):

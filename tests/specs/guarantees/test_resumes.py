@@ -1,4 +1,4 @@
-"""A resume continues the run or restarts cleanly, by each way to load a state, and whatever has changed."""
+"""A loaded checkpoint continues the run or restarts the plan, even with another memory format, dtype or trace."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CHANGES: dict[str, dict[str, Any]] = {
 
 
 class Network(nn.Module):
-    """Without a trace, the norm would count as the output layer."""
+    """A model whose head is not its last module, so only a trace finds the output layer."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The length of the steps follows the learning rate through restarts and plateaus, as with DDP."""
+"""The size of the weight updates follows the learning rate through warm restarts and plateaus, as with DDP."""
 
 from __future__ import annotations
 

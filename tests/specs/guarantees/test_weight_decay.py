@@ -15,11 +15,11 @@ from relaxc.errors import ModelError
 
 pytestmark = pytest.mark.every_case
 FIRST_STEPS, STEPS, RATE, DECAY = 16, 32, 0.01, 2.0
-"""AdamW keeps 52 % of each weight in STEPS. The first steps don't count, since the updates of a spec may lag."""
+"""STEPS steps of AdamW leave 52 % of each weight. The FIRST_STEPS aren't measured, since a spec's updates may lag."""
 
 
 class Lion(torch.optim.Optimizer):
-    """Lion without momentum, as other libraries name it."""
+    """Lion without momentum. relaxc recognizes the optimizers of other libraries by the name of their class."""
 
     def __init__(self, parameters, **settings: float) -> None:
         super().__init__(parameters, settings)

@@ -1,4 +1,4 @@
-"""A weight that DDP leaves unchanged stays: in a frozen or unused parameter, and in a row or element of zeros."""
+"""Frozen and unused parameters stay unchanged, as with DDP, and so do rows and elements whose gradient is zero."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from torch import nn
 pytestmark = pytest.mark.every_case
 CASES = pytest.mark.parametrize(("spec", "entry_point"), [(DDP, "wrapper"), *cases(ENTRY_POINTS, ["wrapper"])])
 PERIOD = 16
-"""A layer is frozen after one such period. Its updates in flight may arrive in the second one."""
+"""The steps after which a layer is frozen. Its updates in flight may arrive during the next PERIOD steps."""
 ROUNDING = 3e-6
 IS_LIVE_ROW = (torch.arange(WIDTH) % 16 == 9)[:, None]
-"""These two rows share their blocks with other rows, and `low_rank` has a higher rank than they have."""
+"""The two rows with a gradient. They share codec blocks with zero rows, and are fewer than the rank of `low_rank`."""
 IS_LIVE_ELEMENT = torch.rand(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) < 0.5
 
 
