@@ -8,13 +8,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any
 
 import loops
 import pytest
 import torch
 import torch.distributed as dist
-from cases import pairs
+from cases import pairs, round_robin
 from same_members import same_members
 from torch import nn
 
@@ -39,8 +40,11 @@ TOKENS, USED_TOKENS, WIDTH, OUTPUTS = 256, 64, 32, 8
 
 
 def cases(variants: Sequence[Any], of_others: Sequence[Any] | None = None) -> list[Any]:
-    """Pair each spec with each variant. `make test` gives each recommended spec only one variant."""
-    others = pairs(OTHERS, variants if of_others is None else of_others)
+    """Pair each recommended spec with each variant, and each other spec with two variants in turn.
+
+    `make test` gives each recommended spec only one variant.
+    """
+    others = dict.fromkeys(round_robin(OTHERS, of_others or variants, each=2))
     return [*pairs(RECOMMENDED, variants), *(pytest.param(*case, marks=pytest.mark.slow) for case in others)]
 
 
@@ -55,6 +59,7 @@ def skip_if_lacked(name: str, guarantee: str) -> None:
         pytest.skip(f"{name} gives no guarantee for {guarantee}")
 
 
+@cache
 def plan_of(name: str) -> relaxc.Plan:
     text = pipeline.read_spec(name).text
     shortened = re.sub(

@@ -97,7 +97,7 @@ EACH_CHANGE_ONCE = [(way, change) for change, way in round_robin(CHANGES, WAYS)]
 VARIANTS = list(dict.fromkeys([*EACH_CHANGE_ONCE, *product(WAYS, CHANGES)]))
 
 
-@pytest.mark.parametrize(("spec", "way", "change"), cases(VARIANTS, EACH_CHANGE_ONCE))
+@pytest.mark.parametrize(("spec", "way", "change"), cases(VARIANTS))
 def test_a_resume_continues_or_restarts(pool: Pool, spec: str, way: str, change: str, tmp_path: Path) -> None:
     (distance, log), (of_rank_1, _) = pool.run(resume, WORKERS, spec, way, change, tmp_path)
     must_continue = way != "files of rank 0" and not CHANGES[change]
