@@ -99,7 +99,9 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
         print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
         for warning in guess_warnings(manifest, *model):
             sys.stderr.write(f"warning: {warning}\n")
-        for statement in () if library.is_spec(program.spec.source) else unused_statements(manifest, model.parameters):
+        for statement in (
+            () if library.is_unchanged_spec(program.spec.source) else unused_statements(manifest, model.parameters)
+        ):
             sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     elif any(names_parts(body.selector) for body in manifest.bodies):
         print(explain_roles(manifest, gpt2_parameters(), "in GPT-2 (--model shows your own model)"), end="")

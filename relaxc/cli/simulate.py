@@ -137,7 +137,7 @@ def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     from relaxc.compiler.spec import library
     from relaxc.plan.parameters import assign, warns_if_unmatched
 
-    if library.is_spec(program.spec.source):
+    if library.is_unchanged_spec(program.spec.source):
         return []
     bodies = program.program.bodies
     used = set(assign([body.selector for body in bodies], task.parameters))

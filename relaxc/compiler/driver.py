@@ -138,7 +138,7 @@ def _identity(
     """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
     yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
-    yield from (*cautions_of(checked.spec), str(library.is_spec(checked.spec.source)), *kernel_flags())
+    yield from (*cautions_of(checked.spec), str(library.is_unchanged_spec(checked.spec.source)), *kernel_flags())
     try:
         compiler = find()
     except BuildError:  # The plan may have no kernels, or the cache may have them.
@@ -170,7 +170,7 @@ def _write_plan(
         manifest,
         trace=trace,
         cautions=cautions_of(spec),
-        is_from_library=library.is_spec(spec.source),
+        is_from_library=library.is_unchanged_spec(spec.source),
         bandwidth=spec.bandwidth,
     )
     (folder / MANIFEST).write_bytes(encode(manifest))

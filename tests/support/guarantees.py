@@ -50,7 +50,7 @@ def cases(variants: Sequence[Any], of_others: Sequence[Any] | None = None) -> li
 
 def lacked_by(name: str) -> set[str]:
     """Return the guarantees that the comments of a spec exclude."""
-    exceptions = library.exceptions(pipeline.read_spec(name).text)
+    exceptions = library.missing_guarantees(pipeline.read_spec(name).text)
     return {each for exception in exceptions for each in re.split(", | and ", exception.partition(":")[0])}
 
 
