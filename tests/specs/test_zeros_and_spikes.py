@@ -88,10 +88,22 @@ def test_the_error_of_a_row_or_column_waits_for_its_next_gradient() -> None:
     np.testing.assert_allclose(exchanges.state("error").mean(0), missing.ravel(), atol=1e-4)
 
 
+def test_the_waiting_error_of_a_column_does_not_displace_the_other_columns() -> None:
+    exchanges = Exchanges("low_rank")
+    for _ in range(4):
+        exchanges.step()
+    gradients = np.zeros((WORKERS, ROWS, COLUMNS), np.float32)
+    gradients[:, :, :25] = 1
+    for _ in range(80):
+        gradients *= 0.92
+        mean = exchanges.mean(gradients)
+    assert np.linalg.norm(mean - gradients[0]) < 0.3 * np.linalg.norm(gradients[0])
+
+
 def test_an_iteration_without_a_gradient_changes_no_state_of_low_rank() -> None:
     exchanges = Exchanges("low_rank")
     exchanges.step()
-    before = {name: exchanges.state(name) for name in ("q", "error", "last")}
+    before = {name: exchanges.state(name) for name in ("q", "error", "last_size")}
     exchanges.step(slice(0))
     assert all(np.array_equal(exchanges.state(name), value) for name, value in before.items())
 
