@@ -81,6 +81,11 @@ def test_a_warm_up_may_rise_once_in_each_epoch(pool: Pool) -> None:
     assert found[::10] == pytest.approx([1] * 4)
 
 
+def test_a_loop_may_set_the_rate_only_after_its_first_step(pool: Pool) -> None:
+    found = pool.run(factors, 2, "Adam", [1.0] + [step / 15 for step in range(2, 16)])[0]
+    assert found[2:] == pytest.approx([1] * 12)
+
+
 def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
     found = pool.run(factors, 2, "SGD", [1.0] * 30)[0]
     assert found == pytest.approx([1] * len(found))
