@@ -40,7 +40,8 @@ def drawn(elements: int, workers: int, dtype: Any = np.float64, seed: int = 0) -
 def exchange(
     kind: str, codec: Codec | None = None, feedback: str = "none", route: str = "all", topology: Topology | None = None
 ) -> Exchange:
-    return Exchange(kind, Read("x"), codec, feedback, "" if kind in ("mix", "push") else route, topology, encoding_id=4)
+    route, is_capped = "" if kind in ("mix", "push") else route, feedback == "capped"
+    return Exchange(kind, Read("x"), codec, "both" if is_capped else feedback, route, topology, 4, is_capped=is_capped)
 
 
 def instance(
