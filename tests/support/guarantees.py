@@ -67,6 +67,8 @@ def plan_of(name: str) -> relaxc.Plan:
         lambda found: f"{found[1]} = {min(int(found[2]), MAX_SETTINGS[found[1]])}",
         text,
     )
+    # With a tiny `eps`, the unused rows diverge under qadam and one_bit_adam, which would hide all other results.
+    shortened = shortened.replace("eps = 1e-8", "eps = 1e-3")
     return loops.plan(name if name in RECOMMENDED or shortened == text else shortened)
 
 
