@@ -32,6 +32,10 @@ class Attempt(NamedTuple):
         return len(self.trained), self.reads
 
     @property
+    def has_output(self) -> bool:
+        return any("output" in roles for roles in self.trace.roles.values())
+
+    @property
     def hides_branch(self) -> bool:
         """Whether the export has failed on a branch that the model may take in training."""
         return bool(self.trace.failure) and not self.is_rejected
@@ -80,8 +84,14 @@ def _explore(export: Callable[[Choices], Attempt], choices: Choices, attempt: At
 
 
 def _merge(attempts: Sequence[Attempt], matrices: Collection[str]) -> ModelTrace:
-    """Take each weight from the largest graph that trains it, since the smaller graphs have skipped something."""
-    traces = [each.trace for each in sorted(attempts, key=lambda each: each.size, reverse=True)]
+    """Take each weight from the largest graph that trains it, since the smaller graphs have skipped something.
+
+    Graphs without an output layer come last, since a guard may return `0 * sum(p.sum() for p in self.parameters())`.
+    Such a graph counts only if it trains other weights, as a model that ends in an unknown layer does.
+    """
+    ranked = sorted(attempts, key=lambda each: (each.has_output, each.size), reverse=True)
+    best = ranked[0]
+    traces = [each.trace for each in ranked if each.has_output or not best.has_output or each.trained != best.trained]
     weights, roles, guessed = {}, {}, {}
     for name in dict.fromkeys(name for trace in traces for name in trace.weights):
         reading = [trace for trace in traces if name in trace.weights]

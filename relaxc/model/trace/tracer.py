@@ -29,6 +29,7 @@ from relaxc.model.trace.answers import Answers, Choices
 from relaxc.model.trace.branches import Attempt, trace_branches
 from relaxc.model.trace.graph import OnCpu, Sample, count_reads, export_model, read_graph
 from relaxc.model.trace.module_roles import whole_shape
+from relaxc.model.trace.side_effects import SideEffectError, block_side_effects
 from relaxc.plan.manifest import ModelTrace
 from relaxc.plan.parameters import plain_name
 
@@ -99,12 +100,13 @@ def _export(model: nn.Module, get_sample: Callable[[], Sample], choices: Choices
     try:
         with OnCpu():
             sample = get_sample()
+        block_side_effects()
         exported = export_model(model, sample, answers)
         trace, reads = answers.with_guesses(read_graph(exported, model)), count_reads(exported)
         is_rejected = bool(trace.failure)  # The model has returned before its first layer.
     except BaseException as error:  # noqa: BLE001 - the model's own code may raise anything
         trace, reads = ModelTrace(failure=f"torch.export has failed: {describe(error)}"), 0
-        is_rejected = answers.are_rejected
+        is_rejected = answers.are_rejected or isinstance(error, SideEffectError)
     return Attempt(trace, reads, answers.questions, answers.gave_symbols, is_rejected)
 
 

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 import json
 import math
+import multiprocessing
+import os
+import shutil
+import signal
+import socket
+import subprocess
 import sys
+import time
 from collections.abc import Callable
+from importlib import import_module
+from os import remove
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,7 +23,7 @@ import pytest
 import torch
 from cases import some_of
 from ordinary_models import HeadFirst, X, by_masks, looking, with_experts
-from torch import nn
+from torch import nn, save
 
 from relaxc.model.trace import tracer
 from relaxc.model.trace.module_roles import roles_of
@@ -146,10 +156,16 @@ def iterates(m: HeadFirst, hidden: torch.Tensor) -> torch.Tensor:
     return m.head(hidden)
 
 
+def guards_with_all_weights(m: HeadFirst, hidden: torch.Tensor) -> Any:
+    loss = m.head(m.other(hidden)).mean()
+    return sum(p.sum() for p in m.parameters()) * 0 if loss.isnan() else loss
+
+
 BOTH = ["head.weight", "other.weight"]
 BRANCHES: dict[str, tuple[Callable[..., Any], list[str], list[str]]] = {
     "an early return of nothing": (lambda m, h: None if h.isnan().any() else m.head(m.other(h)), HEAD, []),
     "an early return of a zero": (lambda m, h: h.sum() * 0 if h.isnan().any() else m.head(m.other(h)), HEAD, ["body"]),
+    "a zero from all weights": (guards_with_all_weights, HEAD, []),
     "a skipped layer before an early return": (skips_experts_and_head, HEAD, ["body", "other"]),
     "one of two heads": (lambda m, h: m.head(h) if h.sum() > 0 else m.other(h), BOTH, []),
     "one of two results": (picks_a_result, BOTH, []),
@@ -164,7 +180,9 @@ BRANCHES: dict[str, tuple[Callable[..., Any], list[str], list[str]]] = {
 }
 
 
-@pytest.mark.parametrize("name", some_of(list(BRANCHES), "an early return of a zero", "one of two heads"))
+@pytest.mark.parametrize(
+    "name", some_of(list(BRANCHES), "an early return of a zero", "a zero from all weights", "one of two heads")
+)
 def test_a_role_is_right_or_counts_as_a_guess(name: str) -> None:
     forward, outputs, guesses = BRANCHES[name]
     guesses = [f"{each.partition('.')[0]}.weight" for each in guesses]
@@ -203,3 +221,65 @@ def test_a_failure_names_its_cause_and_not_an_invented_error() -> None:
 def test_a_metric_may_be_the_loss() -> None:
     metric = pytest.importorskip("torchmetrics").MeanSquaredError()
     assert outputs_and_guesses(HeadFirst(lambda m, h: m.error(m.head(h), X[:, :4]), error=metric)) == (HEAD, [])
+
+
+def changes_files(folder: Path) -> None:
+    save({"weight": X}, folder / "best.pt")
+    np.save(folder / "array.npy", np.ones(3))
+    (folder / "STOP").touch()
+    (folder / "new").mkdir()
+    with (folder / "log").open("x") as log:
+        log.write("NaN")
+    shutil.copy(__file__, folder / "best.pt")
+    (folder / "best.pt").rename(folder / "old.pt")
+    shutil.rmtree(folder)
+    os.system(f"touch {folder}/STOP")
+
+
+def saves_safetensors(folder: Path) -> None:
+    import_module("safetensors.torch").save_file({"weight": X}, folder / "best.pt")
+    import_module("safetensors.numpy").save_file({"weight": np.ones(3)}, folder / "best.pt")
+
+
+def with_checkpoint(folder: Path, look: Callable[[torch.Tensor], Any]) -> tuple[list[str], list[str]]:
+    """Return `outputs_and_guesses` of a model that calls `look` once, and check that `folder` stays as it is."""
+    (folder / "best.pt").write_text("valid")
+    found = outputs_and_guesses(HeadFirst(lambda m, h: (look(h), m.head(h))[1]))
+    assert {file.name: file.read_bytes() for file in folder.iterdir()} == {"best.pt": b"valid"}
+    return found
+
+
+@pytest.mark.parametrize("effect", some_of([changes_files, saves_safetensors], changes_files))
+def test_a_trace_skips_changes_of_files_and_goes_on(effect: Callable[[Path], None], tmp_path: Path) -> None:
+    if effect is saves_safetensors:
+        pytest.importorskip("safetensors")
+    assert with_checkpoint(tmp_path, lambda _: effect(tmp_path)) == (HEAD, [])
+
+
+def spawns(folder: Path) -> None:
+    process = multiprocessing.get_context("spawn").Process(target=os.mkdir, args=(folder / "new",))
+    process.start()
+    process.join()
+
+
+EFFECTS: dict[str, Callable[[Path], Any]] = {
+    "a checkpoint": lambda folder: torch.save(X, folder / "best.pt"),
+    "an imported name": lambda folder: remove(folder / "best.pt"),  # noqa: PTH107
+    "a command": lambda folder: subprocess.run(["touch", folder / "STOP"], check=True),
+    "a spawned process": spawns,
+    "a signal": lambda _: os.kill(os.getpid(), signal.SIGKILL),
+    "a connection": lambda folder: socket.socket(socket.AF_UNIX).connect(str(folder / "missing")),
+    "a pause": lambda _: (time.sleep(1e6), breakpoint()),  # noqa: T100
+}
+
+
+@pytest.mark.parametrize("name", some_of(list(EFFECTS), "a command", "a pause"))
+def test_a_branch_that_training_never_takes_has_no_effect(name: str, tmp_path: Path) -> None:
+    assert with_checkpoint(tmp_path, lambda h: EFFECTS[name](tmp_path) if h.sum().item() < -1e9 else 0) == (HEAD, [])
+
+
+def test_a_lazy_import_may_write_its_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "with_cache.py").write_text("open(__file__ + '.cache', 'w').close()")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert outputs_and_guesses(looking(lambda _: import_module("with_cache"))) == (HEAD, [])
+    assert (tmp_path / "with_cache.py.cache").exists()
