@@ -8,13 +8,13 @@ first one. A rank without a report is missing.
 from __future__ import annotations
 
 import os
-import sys
 import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
+from multiprocessing.util import is_exiting
 from typing import Any, NoReturn
 
 import msgspec
@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch.distributed import DistError
 
 from relaxc.base.log import logger
+from relaxc.base.process_exit import UncaughtErrors
 from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.comm.deadlock import (
     SAME_LOOP,
@@ -101,6 +102,7 @@ class FailureLog:
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
         self.loop = LoopWatch(store, detector.rank)
+        self.uncaught = UncaughtErrors()
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
         self._store = store
         self._abort = abort
@@ -121,8 +123,8 @@ class FailureLog:
 
     def stop(self) -> None:
         """Write the last records, since this process may end now, and end the thread."""
-        succeeded = not hasattr(sys, "last_value")  # Python sets it if an exception ends the process
-        is_ending = not threading.main_thread().is_alive() or not dist.is_initialized()
+        succeeded = not self.uncaught.has_new
+        is_ending = is_exiting() or not threading.main_thread().is_alive() or not dist.is_initialized()
         self._closes_store = succeeded and self._hosts_store and is_ending
         if succeeded and not self._store_ends:
             self._unwritten.append(Finished(self._rank, self.loop.position.iteration, self._closes_store))
@@ -300,7 +302,7 @@ class FailureMonitor:
 
         The other workers may need them for their last steps, or to save the optimizer with the mean in flight.
         """
-        if not (self.has_failed or hasattr(sys, "last_value")):
+        if not (self.has_failed or self._log.uncaught.has_new):
             self._delivery_deadline = time.monotonic() + self._timeout
             self.loop.count_calls = None  # This worker's loop has ended, so it can't be part of a deadlock.
             with suppress(ExchangeError, CollectiveError, TimeoutError):

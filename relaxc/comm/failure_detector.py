@@ -14,7 +14,6 @@ import re
 import secrets
 import selectors
 import socket
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -31,6 +30,7 @@ from weakref import WeakMethod, WeakSet, finalize
 import msgspec
 
 from relaxc.base.log import logger
+from relaxc.base.process_exit import UncaughtErrors
 from relaxc.build import native
 from relaxc.comm.network_interface import listen_as_gloo
 
@@ -72,6 +72,7 @@ class Poller:
         """The exception that has ended the thread."""
         self._poll = WeakMethod(poll)
         self._stopped = False
+        self._uncaught = UncaughtErrors()
         self._woken = threading.Event()
         self._ends_with = ends_with or ()
         self._logged: set[type[Exception]] = set()
@@ -88,7 +89,7 @@ class Poller:
         if self.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(seconds)
             if self.is_alive():
-                _join_before_exit(self._thread)
+                _join_before_exit(self._thread, self._uncaught)
 
     def _run(self) -> None:
         while not self._stopped and (poll := self._poll()) is not None:
@@ -120,7 +121,7 @@ _pollers: WeakSet[Poller] = WeakSet()
 finalize(Poller, _stop_pollers)
 
 
-def _join_before_exit(thread: threading.Thread) -> None:
+def _join_before_exit(thread: threading.Thread, uncaught: UncaughtErrors) -> None:
     """Make Python wait at its exit for a thread that is still in a call to the store.
 
     Such a call takes long if the latency is high.
@@ -129,7 +130,7 @@ def _join_before_exit(thread: threading.Thread) -> None:
     """
 
     def join() -> None:
-        if not hasattr(sys, "last_value"):  # Python sets it if an exception ends the process, which has failed anyway.
+        if not uncaught.has_new:  # A process that an exception ends has failed anyway.
             thread.join(EXIT_TIMEOUT)
 
     if threading.main_thread().is_alive():

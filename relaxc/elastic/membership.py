@@ -23,6 +23,7 @@ import msgspec
 import torch.distributed as dist
 
 from relaxc.base.log import logger
+from relaxc.base.process_exit import UncaughtErrors, at_worker_exit
 from relaxc.base.torch_compat.distributed import Store, TCPStore, abort_all_groups, lazy_nccl_options, reset_group_names
 from relaxc.comm.failure_detector import (
     SILENT,
@@ -185,7 +186,9 @@ class Membership:
         """The duration of the fastest recent iteration."""
         self._end = ProcessEnd(self.limits, lambda: self.current.is_excluded, self._announce_leave, self._leave_now)
         self._pid = os.getpid()
+        self._uncaught = UncaughtErrors()
         atexit.register(self._at_exit)
+        self._cancel_worker_exit = at_worker_exit(self, self._at_exit, priority=0)
         try:
             self._wait(lambda: self._has_store)
         except BaseException:
@@ -451,7 +454,7 @@ class Membership:
     def _at_exit(self) -> None:
         """Stop the threads if the process exits without `close()`. Wait for slower members, or their steps abort."""
         end = time.monotonic() + self.limits.timeout
-        has_succeeded = not hasattr(sys, "last_value") and os.getpid() == self._pid
+        has_succeeded = not self._uncaught.has_new and os.getpid() == self._pid
         try:
             while has_succeeded and time.monotonic() < end and self._has_slower_member():
                 own_socket().record_wait()
@@ -469,6 +472,7 @@ class Membership:
     def _stop_threads(self) -> None:
         """Stop all threads of the membership."""
         atexit.unregister(self._at_exit)
+        self._cancel_worker_exit()
         if self.detector is not None:
             self.detector.stop()
         self.watcher.stop()

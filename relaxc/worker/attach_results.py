@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 import torch
 
+from relaxc.base.process_exit import at_worker_exit
 from relaxc.build import native
 from relaxc.comm.failure import FailureMonitor
 from relaxc.comm.process_groups import ProcessGroups
@@ -215,6 +216,7 @@ class Connection:
         exchanges = self.programs.async_exchanges
         self._threads = ConnectionThreads(engines, exchanges, self.all_groups, self.failures, self.sources)
         self._finalizer = weakref.finalize(self, self._threads.stop_after_delivery)
+        at_worker_exit(self, self._finalizer, priority=-1)  # after the membership and the summary, as with atexit
         self.failures.start()
         if exchanges is not None:
             exchanges.start()

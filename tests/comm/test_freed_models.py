@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import os
+import sys
 import threading
 from contextlib import nullcontext
 from pathlib import Path
@@ -71,6 +72,32 @@ def test_a_slower_worker_makes_its_last_step_and_saves(
     pool: Pool, tmp_path: Path, family: str, is_elastic: bool
 ) -> None:
     pool.run(freed_on_rank_1, 2, family, is_elastic, tmp_path / "freed")
+
+
+def after_a_failed_cell(rank: int, workers: int, freed: Path) -> None:
+    with patch.object(sys, "last_value", ValueError(), create=True):
+        freed_on_rank_1(rank, workers, "late_updates", False, freed)
+
+
+def test_an_error_before_attach_does_not_prevent_the_delivery(pool: Pool, tmp_path: Path) -> None:
+    pool.run(after_a_failed_cell, 2, tmp_path / "freed")
+
+
+def with_a_skipped_last_step(rank: int, _workers: int) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan("late_updates").attach(model, optimizer, check_every=STEPS)
+    for t in range(STEPS):
+        loops.backward(model, rank, t)
+        if (rank, t) != (1, STEPS - 1):
+            optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    assert relaxed.iterations == STEPS
+
+
+def test_detach_completes_a_last_step_that_one_worker_skips(pool: Pool) -> None:
+    pool.run(with_a_skipped_last_step, 2)
 
 
 def with_a_checksum_in_flight(rank: int, _workers: int, freed: Path) -> None:
@@ -192,8 +219,9 @@ def test_a_forked_process_delivers_nothing(pool: Pool) -> None:
 
 
 @pytest.mark.slow
-def test_a_process_ends_after_the_last_step_of_a_slower_worker(processes: WorkerProcesses) -> None:
-    slow, fast = processes.start_group("end_without_detach", 2, spec="late_updates", steps=STEPS, shuts_down=True)
+@pytest.mark.parametrize("end", ["shuts_down", "returns"])
+def test_a_process_ends_after_the_last_step_of_a_slower_worker(processes: WorkerProcesses, end: str) -> None:
+    slow, fast = processes.start_group("end_without_detach", 2, spec="late_updates", steps=STEPS, **{end: True})
     processes.wait_for(fast, "waiting")
     slow.tell("go")
     processes.wait([slow, fast])
@@ -202,9 +230,12 @@ def test_a_process_ends_after_the_last_step_of_a_slower_worker(processes: Worker
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", some_of([name for name in SPECS if name not in WAIT_IN_EACH_STEP], "local"))
-def test_a_member_ends_after_the_last_step_of_a_slower_member(processes: WorkerProcesses, family: str) -> None:
+@pytest.mark.parametrize("end", ["shuts_down", "returns"])
+def test_a_member_ends_after_the_last_step_of_a_slower_member(
+    processes: WorkerProcesses, family: str, end: str
+) -> None:
     """With fewer than `min_workers`, the slower member could not go on."""
-    job = Run(processes).job | {"spec": SPECS[family], "steps": STEPS, "shuts_down": True}
+    job = Run(processes).job | {"spec": SPECS[family], "steps": STEPS, end: True}
     slow, fast = processes.start("end_without_detach", 2, **job)
     processes.wait_for(fast, "waiting")
     slow.tell("go")

@@ -45,6 +45,8 @@ def run(job):
         log("error", kind=type(error).__name__, code=getattr(error, "code", ""), text=str(error))
         traceback.print_exc()
         sys.last_value, status = error, 1
+    if job.get("returns") and not status:
+        return  # multiprocessing ends a forked worker without atexit
     skip_operator_cleanup()
     if job.get("shuts_down"):
         atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its objects at exit
