@@ -13,11 +13,12 @@ The set of workers changes only in elastic training.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -66,6 +67,8 @@ class Loads:
     """Whether the model has loaded a trained parameter."""
     plan_state: bool = False
     """Whether `AttachedPlan.load_state_dict` has run. Its state overrides the state in an optimizer."""
+    waiting_state: Mapping[str, Any] | None = None
+    """The argument of that call, if the model didn't have the saved weights. The script may still load them."""
     first_checksum: int | None = None
     """The checksum of the weights from which the plan's states have started. None from the first training pass on.
 

@@ -34,6 +34,8 @@ from relaxc.worker.state.state_dict_format import USE_OPTIMIZER, fit_saved, from
 LOAD = "load_state_dict()"
 FIRST_WRITE = "a function that changes the weights"
 STARTS_ANEW = "the plan starts anew from the weights in the model, since %s"
+NO_FORWARD_PASS = "relaxc has seen no forward pass between the load and the step"
+OTHER_WEIGHTS_THAN_STATE = "the model had other weights when the plan's state was saved"
 
 
 class LoadReport(NamedTuple):
@@ -70,6 +72,7 @@ def restart_if_loaded(worker: BaseWorker, follows_pass: bool = False) -> None:
     training = worker.training
     if worker.phase is Phase.CONSENSUS:
         return
+    _load_waiting_state(worker, follows_pass)
     saved = loaded_entry(training.model, training.optimizers)
     has_weights, has_state = worker.loads.weights, worker.loads.plan_state
     worker.loads.weights = worker.loads.plan_state = False
@@ -158,7 +161,7 @@ def _check_entry(saved: Saved, worker: BaseWorker, follows_pass: bool) -> tuple[
     if state is None:
         return None, problem
     if follows_pass:
-        return None, "relaxc has seen no forward pass between the load and the step"
+        return None, NO_FORWARD_PASS
     if saved["place"] != scheduled.place:
         state = without_residuals(state, scheduled, worker.connection)
     try:
@@ -194,6 +197,7 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
         message = "in elastic training, load_state_dict() can't be called after the run has begun to train"
         raise ExchangeError("RX0606", message, USE_OPTIMIZER)
     layout = layout_of_state_dict(values, worker.scheduled.parameters)
+    worker.loads.waiting_state = None
     if not worker.options.is_fault_tolerant and _needs_roles(worker, layout):
         _take_roles(worker, layout)
     if reason := why_unfit(layout, worker.scheduled):
@@ -201,6 +205,11 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
         return
     without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
     state = from_state_dict(without_checksums, worker.scheduled, worker.connection)
+    if not _has_saved_weights(worker, values):
+        if worker.options.is_fault_tolerant:
+            raise ExchangeError("RX0606", OTHER_WEIGHTS_THAN_STATE, USE_OPTIMIZER)
+        worker.loads.waiting_state, worker.loads.weights = dict(values), True
+        return
     unmatched = worker.checks.resumed.unmatched(values)  # before the state writes this worker's own weights
     worker.restart(state)
     worker.checks.replicas.was_loaded = True
@@ -208,8 +217,30 @@ def load_state_dict(worker: BaseWorker, values: Mapping[str, Any]) -> None:
     worker.loads.plan_state = True
 
 
+def _has_saved_weights(worker: BaseWorker, values: Mapping[str, Any]) -> bool:
+    """Whether each parameter has the value that some rank has saved, so that the state may overwrite it. Collective.
+
+    torch.distributed.checkpoint may take each parameter from another rank. A member knows only its own saved values.
+    """
+    if not worker.checks.resumed.replicas_differ:
+        return True
+    own = worker.checks.resumed.saved_and_current(values)
+    reports = [own] if worker.options.is_fault_tolerant else gather_for_restart(worker, LOAD, own)
+    known = {each for saved, _ in reports for each in enumerate(saved)}
+    return all(known.issuperset(enumerate(current)) for _, current in reports)
+
+
+def _load_waiting_state(worker: BaseWorker, follows_pass: bool) -> None:
+    """Load the state that waits for its weights, or drop it if the model still has others. Collective."""
+    if worker.loads.waiting_state is not None and not follows_pass:
+        load_state_dict(worker, worker.loads.waiting_state)
+    if worker.loads.waiting_state is not None:
+        worker.loads.waiting_state = None
+        _drop_state_dict(worker, NO_FORWARD_PASS if follows_pass else OTHER_WEIGHTS_THAN_STATE)
+
+
 def _drop_state_dict(worker: BaseWorker, reason: str) -> None:
-    """Drop a state whose layout doesn't fit, and start anew. Raises ExchangeError (RX0606) in elastic training."""
+    """Drop a state that doesn't fit, and start anew. Raises ExchangeError (RX0606) in elastic training."""
     if worker.options.is_fault_tolerant:
         raise ExchangeError("RX0606", reason, USE_OPTIMIZER)
     _log(worker, STARTS_ANEW, reason)

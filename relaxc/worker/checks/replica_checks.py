@@ -317,15 +317,21 @@ class ResumedReplica:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan) -> None:
         self._optimizers, self._parameters = optimizers, scheduled.parameters
         self._rank, workers = scheduled.hosts.rank, scheduled.schedule.workers
-        self._replicas_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        self.replicas_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
         part, parts = self._parameters.part
         self._key_end = f".{scheduled.grouping or workers}.{part}.{parts}/rank{self._rank}"
         """A checksum is valid only for the same workers and the same part of a sharded model."""
         self.expected: dict[str, int] = {}
 
-    def checksums(self) -> dict[str, int]:
+    def checksums(self) -> dict[str, Any]:
         """Return the entries for the state of the plan."""
-        return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in self._current().items()}
+        each = {"parameters": checksums(self._parameters.local)} if self.replicas_differ else {}
+        return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in (self._current() | each).items()}
+
+    def saved_and_current(self, state: Mapping[str, Any]) -> tuple[list[int], list[int]]:
+        """Return the checksum of each parameter in a state and in the model, or nothing for other workers' states."""
+        saved = state.get(f"{CHECKSUM}parameters{self._key_end}")
+        return ([], []) if saved is None else (saved.tolist(), checksums(self._parameters.local).tolist())
 
     def unmatched(self, state: Mapping[str, Any]) -> dict[str, int]:
         """Return the checksums in a loaded state that differ from the current ones. They are meant for `expected`."""
@@ -348,7 +354,7 @@ class ResumedReplica:
             warn_once(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")
 
     def _current(self) -> dict[str, int]:
-        if not self._replicas_differ:
+        if not self.replicas_differ:
             return {}
         sums = {"weights": int(checksum(self._parameters.local))}
         # An optimizer casts the states that it loads to the dtype of their parameter.

@@ -21,7 +21,7 @@ from relaxc.plan.manifest import BodyPlan
 from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
-FORMAT = 5
+FORMAT = 6
 """The version of saved states. Increment it with each change of their keys or their meaning."""
 CONTROL = "control/"
 WEIGHT = "weight/"

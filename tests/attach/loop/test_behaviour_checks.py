@@ -224,8 +224,10 @@ def test_lightning_is_blamed_only_if_it_runs_the_loop(pool: Pool, module: str, i
 # --- checkpoints that keep one replica
 
 
-def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[str, ...]) -> tuple[str, list[str]]:
-    """Load the plan's state first, so that the model of the checkpoint replaces this worker's own weights."""
+def resumed(
+    rank: int, workers: int, family: str, folder: str, own_keys: tuple[str, ...], loads_twice: bool = False
+) -> tuple[str, list[str]]:
+    """Load the model after the plan's state. With `loads_twice`, it replaces the weights that the state restored."""
 
     def parts() -> dict[str, Any]:
         found = {"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}
@@ -237,6 +239,8 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
     state = relaxed.state_dict()
     dcp.save({**parts(), "relaxed": state}, checkpoint_id=folder)  # type: ignore[attr-defined]
     train(model, optimizer, rank, range(6, 7))
+    if loads_twice:
+        dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
     relaxed.load_state_dict(state)
     dcp.load(parts(), checkpoint_id=folder)  # type: ignore[attr-defined]
     code = ""
@@ -252,7 +256,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
 @pytest.mark.slow
 @each_family
 def test_a_later_load_of_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
-    codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}
+    codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), (), True)}
     assert codes - {""} == (set() if family in EXCHANGE_GRADIENTS else {"RX0674"})
 
 

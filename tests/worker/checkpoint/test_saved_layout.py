@@ -105,6 +105,31 @@ def test_another_order_of_the_parameters_starts_the_plan_anew(pool: Pool) -> Non
     assert ANEW + REASONS["order"] in pool.run(with_another_layout, 2, "streaming", "state_dict", "order")[0][1]
 
 
+def with_other_weights(_rank: int, _workers: int, family: str, loads_state_first: bool) -> str:
+    weights, _, of_plan = saved_run(family)
+    weights["first.weight"][0] = 0
+    script = Script()
+    relaxed = script.attach(family)
+    loads = [lambda: script.model.load_state_dict(weights), lambda: relaxed.load_state_dict(of_plan)]
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    with logged() as lines:
+        for load in loads[::-1] if loads_state_first else loads:
+            load()
+        script.train(9)
+    relaxed.detach()
+    loops.close(loops.weights(script.model), list(weights.values()))
+    return "\n".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("family", "loads_state_first"),
+    round_robin(["local", "diloco", "streaming", "gossip", "asynchronous"], [False, True]),
+)
+def test_a_state_does_not_overwrite_pruned_weights(pool: Pool, family: str, loads_state_first: bool) -> None:
+    logs = pool.run(with_other_weights, 2, family, loads_state_first)
+    assert "".join(logs).count(ANEW + "the model had other weights when the plan's state was saved") == 1, logs
+
+
 def with_another_entry(_rank: int, _workers: int, is_elastic: bool, key: str) -> tuple[int, str]:
     weights, of_optimizer, _ = saved_run("diloco")
     entry = of_optimizer["relaxc"].value
@@ -130,10 +155,10 @@ def test_the_log_says_once_why_an_entry_is_dropped(pool: Pool, is_elastic: bool,
     assert "".join(logs).count(line) == 1, logs
 
 
-def as_a_member(_rank: int, workers: int) -> str:
+def as_a_member(_rank: int, workers: int, change: str = "memory format") -> str:
     _, _, of_plan = saved_run("diloco")
     with same_members(workers) as membership:
-        relaxed = Script("memory format").attach("diloco", membership=membership)
+        relaxed = Script(change).attach("diloco", membership=membership)
         message = loops.refused("RX0606", lambda: relaxed.load_state_dict(of_plan))
         relaxed.detach()
     return message
@@ -141,6 +166,10 @@ def as_a_member(_rank: int, workers: int) -> str:
 
 def test_an_attached_member_refuses_a_state_with_another_layout(pool: Pool) -> None:
     assert all(REASONS["memory format"] in message for message in pool.run(as_a_member, 2))
+
+
+def test_an_attached_member_refuses_a_state_of_other_weights(pool: Pool) -> None:
+    assert all("the model had other weights" in message for message in pool.run(as_a_member, 2, ""))
 
 
 def with_an_exchange(rank: int, _workers: int) -> str:
