@@ -26,6 +26,8 @@ USED_BY_STEP = ("weight_decay", "momentum")
 SECOND_MOMENT = "second_moment"
 """The name by which a program reads Adam's or RMSprop's mean of the squared gradients. Other optimizers give 0."""
 NUMBER = int | float | torch.Tensor
+BETAS = ("beta1", "beta2")
+"""The names by which a program reads the items of the setting `betas`."""
 
 
 @dataclass(frozen=True)
@@ -129,12 +131,18 @@ def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, A
 
 def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
     """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
+    if name in BETAS:
+        group = _with_betas(group)
     if name == "is_adaptive":
         return float(not isinstance(owner_of(optimizer, group), torch.optim.SGD))
     if name == EFFECTIVE_WEIGHT_DECAY:
         return effective_weight_decay(owner_of(optimizer, group), group) or 0.0
     value = (group.get(name) or 0) if name == "weight_decay" else group.get(name)
     return float(value) if isinstance(value, NUMBER) else None
+
+
+def _with_betas(group: Mapping[str, Any]) -> dict[str, Any]:
+    return {**group, **dict(zip(BETAS, group.get("betas") or (), strict=False))}
 
 
 def find_groups(
@@ -200,7 +208,7 @@ def _refuse_missing(
 ) -> None:
     for name in program.settings.values():
         if name != "lr" and setting_of(optimizer, settings, name) is None:
-            numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
+            numbers = ", ".join(key for key, value in _with_betas(settings).items() if isinstance(value, NUMBER))
             raise ModelError(
                 "RX0417",
                 f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "

@@ -503,11 +503,31 @@ def test_a_program_reads_the_optimizer(pool: Pool) -> None:
     pool.run(reading, 2)
 
 
+def reading_betas(rank: int, _workers: int) -> None:
+    """The groups have different betas, and a scheduler such as OneCycleLR changes them between steps."""
+    model = loops.mlp()
+    first, *others = model.parameters()
+    optimizer = torch.optim.Adam([{"params": [first], "betas": (0.25, 0.5)}, {"params": others}])
+    spec = "algorithm a { step  weight = 0 * mix(weight, ring) + optimizer.beta1 + 10 * optimizer.beta2 }\nrelax with a"
+    assert "no number beta1" in loops.refused("RX0417", lambda: loops.plan(spec).attach(model, loops.sgd(model)))
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    for t, beta1 in enumerate((0.5, 0.75)):
+        optimizer.param_groups[1]["betas"] = beta1, 0.875
+        loops.step(model, optimizer, rank, t)
+        assert (first == 5.25).all() and all((other == beta1 + 8.75).all() for other in others)
+    relaxed.detach()
+
+
+def test_a_program_reads_the_betas_of_its_parameter_group(pool: Pool) -> None:
+    pool.run(reading_betas, 2)
+
+
 def lacking(rank: int, workers: int) -> None:
     model = loops.mlp()
     spec = "algorithm a { step weight = mix(weight, ring) * (1 - optimizer.momentum / 1000) }\nrelax with a"
     adam = torch.optim.Adam(model.parameters())
-    assert "it has lr" in loops.refused("RX0417", lambda: loops.plan(spec).attach(model, adam))
+    message = loops.refused("RX0417", lambda: loops.plan(spec).attach(model, adam))
+    assert "it has lr" in message and "beta1, beta2" in message
     loops.plan(READING).attach(model, adam)
     assert "it keeps exp_avg" in loops.refused("RX0417", lambda: loops.step(model, adam, rank, 0))
 
