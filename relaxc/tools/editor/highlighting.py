@@ -85,7 +85,7 @@ def _settings() -> set[str]:
 
 
 def _variables() -> set[str]:
-    return {*builtins.SCOPE, *builtins.FIELDS, *builtins.ROLES, builtins.CHOSEN}
+    return {*builtins.SCOPE, *builtins.FIELDS, *builtins.ROLES}
 
 
 def _constants() -> set[str]:

@@ -198,6 +198,13 @@ algorithm n {
   weight += (mix(coded_2, ring) - decode(coded_2) + coded) / 8 }
 relax with n
 """,
+    "names of codecs": """
+algorithm n(chosen = 8) { state x = weight  step
+  let index = weight - x
+  x += mean(index, compress = minmax(chosen)) + mean(x, compress = randomk(10%)) / chosen
+  weight = x }
+relax with n
+""",
     "push sum": """
 algorithm p(topology = exponential) {
   state mass = 1
