@@ -15,6 +15,7 @@ from relaxc.compiler.numerics.functions import Array
 from relaxc.compiler.reference.environment import Scope, Values
 from relaxc.compiler.reference.vectorized import Rows, VectorizedInterpreter
 from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.parameters import Parameter
 from relaxc.plan.routes import DEFAULT_ROUTE, kernels_of, route_for
 
 
@@ -34,6 +35,12 @@ class KernelInterpreter(VectorizedInterpreter):
             self._means[key] = _EncodedMean(exchange, *values.shape)
         return np.broadcast_to(self._means[key].run(np.ascontiguousarray(values, np.float32)), values.shape)
 
+    def _drop_residuals(self, exchange: Exchange, parameter: Parameter, where: Array) -> None:
+        if (mean := self._means.get((exchange.encoding_id, parameter.index))) is None:
+            super()._drop_residuals(exchange, parameter, where)
+        else:
+            mean.residuals[:, where] = 0
+
 
 def _has_kernels(exchange: Exchange, workers: int) -> bool:
     """Whether the exchange is a mean that is encoded twice, in blocks that depend only on their own elements."""
@@ -52,13 +59,13 @@ class _EncodedMean:
         kernels = _kernels(exchange.codec, exchange.feedback, exchange.is_capped)
         self._contribute, self._combine, self._spread = kernels
         self._messages = np.zeros((workers + 1, exchange.codec.layout.bytes_of(elements)), np.uint8)
-        self._residuals = np.zeros((workers + 1, elements), np.uint16)  # the bits of bf16
+        self.residuals = np.zeros((workers + 1, elements), np.uint16)  # the bits of bf16
 
     def run(self, rows: Rows) -> Array:
         *messages, of_owner = self._messages
-        for row, residual, message in zip(rows, self._residuals, messages, strict=False):
+        for row, residual, message in zip(rows, self.residuals, messages, strict=False):
             self._contribute.run({"value": row, "residual": residual}, [], message)
-        self._combine.run({"residual": self._residuals[-1]}, messages, of_owner)
+        self._combine.run({"residual": self.residuals[-1]}, messages, of_owner)
         mean = np.empty_like(rows[0])
         self._spread.run({"value": mean}, [of_owner], None)
         return mean

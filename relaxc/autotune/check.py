@@ -40,6 +40,8 @@ class CheckedWorker:
         self._samples: dict[int, torch.Tensor] = {}
         self._peaks: list[torch.Tensor] = []
         self._means: dict[int, torch.Tensor] = {}
+        self._scales = torch.ones((), device="cpu")
+        """The scales of the samples. The limits hold for the scaled values, which the codec sees."""
         self.has_checked = False
         """Whether any exchange had only finite gradients, so that its means could be checked."""
         self._allowed_error = self._allowed_peak = 0.0
@@ -56,6 +58,7 @@ class CheckedWorker:
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
+        self._scales = self._scales_of_samples()
         created = self._worker.finish()
         self._means |= {self._indices[id(parameter)]: mean for parameter, mean in created if mean.numel()}
         return created
@@ -72,7 +75,7 @@ class CheckedWorker:
 
     def _is_wrong(self) -> bool:
         workers = self._group.size()
-        own = self._table(self._samples).nan_to_num(0.0, 0.0, 0.0)
+        own = self._table(self._samples).nan_to_num(0.0, 0.0, 0.0) * self._scales
         terms = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
         sums = _reduce(terms.float(), dist.ReduceOp.SUM, self._group, self._device)
         exact, noise = sums[:-1], sums[-1]
@@ -87,9 +90,18 @@ class CheckedWorker:
             return False
         self.has_checked = True
         means = self._table({index: _sample(mean) for index, mean in self._means.items() if index in self._rows})
-        error = float((means.flatten() - exact).norm())
+        error = float(((means * self._scales).flatten() - exact).norm())
         largest = float(_largest(list(map(_peak, self._means.values()))))
         return not (error <= self._allowed_error and largest <= self._allowed_peak)
+
+    def _scales_of_samples(self) -> torch.Tensor:
+        """Return a table of the factors by which `equilibrate` multiplies the samples in this exchange."""
+        table = torch.ones(len(self._rows), BLOCK, dtype=torch.float32, device=self._worker.checked.device)
+        for index, row in self._rows.items():
+            if (gradient := self._worker.connection.gradients.equilibration.gradients.get(index)) is not None:
+                start = _start_of_sample(elements := gradient.parameter.elements)
+                gradient.multiply(table[row, : elements - start], start)
+        return table.cpu()
 
     def _table(self, samples: dict[int, torch.Tensor]) -> torch.Tensor:
         """Return a row for each sampled parameter, on the CPU. A missing gradient counts as zeros."""
@@ -99,8 +111,12 @@ class CheckedWorker:
         return table.cpu().double()
 
 
+def _start_of_sample(elements: int) -> int:
+    return elements // (2 * BLOCK) * BLOCK
+
+
 def _sample(gradient: torch.Tensor) -> torch.Tensor:
-    start = gradient.numel() // (2 * BLOCK) * BLOCK
+    start = _start_of_sample(gradient.numel())
     return flat_view(gradient)[start : start + BLOCK]
 
 

@@ -5,7 +5,7 @@ processes, and workers that lack the donor's latest result or have corrupt value
 (state_transfer_messages.py). The other workers continue until an exchange needs all workers.
 
 An aborted iteration may also have changed something on some workers only. So all workers copy the donor's counters, its
-optimizer hyperparameters, and the user's objects in `state=`.
+scales of `equilibrate`, its optimizer hyperparameters, and the user's objects in `state=`.
 """
 
 from __future__ import annotations
@@ -201,8 +201,8 @@ class StateTransfer:
         self._restart_mixes()
 
     def _common_state(self, state: State) -> dict[str, Any]:
-        """Return the donor's counters and settings, which all workers take over."""
-        control = state.where(lambda key: key.kind == "control").values
+        """Return the donor's counters, scales and settings, which all workers take over."""
+        control = state.where(lambda key: key.kind in ("control", "scales")).values
         return {
             "progress": vars(self._progress),
             "control": control,

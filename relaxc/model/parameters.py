@@ -200,13 +200,13 @@ def read_tensors(tensors: Mapping[str, Any], roles: Mapping[str, Any]) -> ModelP
 
 def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str, Any]) -> ModelParameters:
     """Describe tensors, which need not belong to a model. Both arguments are by name."""
-    parameters = tuple(
-        Parameter(
-            index, name, tuple(local_shard(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
-        )
-        for index, (name, tensor) in enumerate(trained.items())
-    )
+    parameters = tuple(_describe(index, name, t, roles[name]) for index, (name, t) in enumerate(trained.items()))
     return ModelParameters(parameters, tuple(trained.values()), ())
+
+
+def _describe(index: int, name: str, tensor: torch.Tensor, roles: tuple[str, ...]) -> Parameter:
+    shape, first = tuple(local_shard(tensor).shape), tensor.first if isinstance(tensor, Fragment) else 0
+    return Parameter(index, name, shape, DTYPES[tensor.dtype], _unsharded_shape(tensor), roles, first)
 
 
 def _unsharded_shape(tensor: torch.Tensor) -> tuple[int, ...] | None:

@@ -37,6 +37,8 @@ class Parameter:
     """The shape of the whole parameter if it is sharded, else None."""
     roles: tuple[str, ...] = ()
     """What the model uses the parameter for, such as "embedding". relaxc/model/trace/ finds the roles."""
+    first: int = 0
+    """The position of this worker's first element in the whole parameter, if it has a flat fragment of ZeRO."""
 
     @property
     def elements(self) -> int:

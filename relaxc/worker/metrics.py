@@ -106,7 +106,8 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
         "iterations": steps if programs else connection.gradients.passes,
         "staleness": scheduled.manifest.longest_delay,
         "predicted_bytes_per_iteration": schedule.sent_bytes,
-        "predicted_bytes": schedule.sent_bytes * gradient_exchanges,
+        "predicted_bytes": schedule.sent_bytes * gradient_exchanges
+        + connection.gradients.equilibration.predicted_bytes,
         "buckets": len(schedule.gradient_buckets),
         "workers": schedule.workers,
     }

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import weak_rows
 from cases import some_of
 
 from benchmarks.convergence import agreement, command, report, results, trial
@@ -81,6 +82,18 @@ def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
         for _ in range(9):
             world.advance([draw.standard_normal((4, p.elements), np.float32) for p in parameters])
         weights.append([world.rows(p.index).tobytes() for p in parameters])
+    assert weights[0] == weights[1]
+
+
+@pytest.mark.slow
+def test_the_kernels_follow_a_change_of_the_scales_as_the_plain_interpreter_does() -> None:
+    parameters, weights = [Parameter(0, "weight", (32, 40), "f32")], []
+    for kind in (VectorizedInterpreter, KernelInterpreter):
+        optimizer = TorchOptimizer(POLICY.recipe.make_optimizer, parameters, 0.01)
+        world = kind(program_of(weak_rows.SPEC), parameters, 4, 0, None, optimizer)
+        for step in range(weak_rows.STEPS):
+            world.advance([np.stack([weak_rows.gradient(rank, step, (32, 40)).flatten() for rank in range(4)])])
+        weights.append(world.rows(0).tobytes())
     assert weights[0] == weights[1]
 
 

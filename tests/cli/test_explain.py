@@ -84,6 +84,12 @@ def test_the_cap_is_explained() -> None:
     assert "capped" not in explained("compress = 4bit, feedback = both")
 
 
+def test_the_scales_of_weak_rows_are_explained() -> None:
+    text = explained("compress = 4bit, equilibrate = 16")
+    assert "route = auto, equilibrate = 16)" in text and "at least 16 times weaker than the mean" in text
+    assert "weaker" not in explained("compress = 4bit, equilibrate = none")
+
+
 def test_replication_is_explained() -> None:
     assert "replicas: identical on all workers" in explained("relax gradients")
     local = explained("relax weights")

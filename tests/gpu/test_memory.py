@@ -35,6 +35,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
     [
         "four_bits",
         "three_bits",
+        "compress=4bit,equilibrate=32",
         LATE,
         "compress=4bit,delay=1",
         "relax with late_updates",

@@ -85,14 +85,16 @@ class Fragment(nn.Parameter):
     """The flat part of a parameter that a rank has, if a library such as DeepSpeed shards without DTensors."""
 
     whole_shape: tuple[int, ...]
+    first: int
+    """The position of the first element in the whole parameter."""
     replica: dist.ProcessGroup
     """The ranks that together have the whole parameter."""
 
     @classmethod
-    def of(cls, part: torch.Tensor, whole_shape: Sequence[int], replica: dist.ProcessGroup) -> Fragment:
+    def of(cls, part: torch.Tensor, whole_shape: Sequence[int], first: int, replica: dist.ProcessGroup) -> Fragment:
         """Return a fragment that shares the memory of `part`."""
         fragment = cls(part)
-        fragment.whole_shape, fragment.replica = tuple(whole_shape), replica
+        fragment.whole_shape, fragment.first, fragment.replica = tuple(whole_shape), first, replica
         return fragment
 
 

@@ -132,7 +132,7 @@ NO_TOPOLOGY = "only a mix of weights has a topology; this statement takes the me
 BUILTIN_STATEMENTS = {
     "gradients": BuiltinStatement(
         {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
-         "route": "route"},
+         "route": "route", "equilibrate": "equilibrate"},
         _gradients,
         {"topology": NO_TOPOLOGY},
         switches={"compensate": Switch(("auto", "none"), _without_delay)},

@@ -31,7 +31,7 @@ With `max_norm`, the training loop clips the gradients when `backward()` returns
 `mean` and `sum` over all workers, `mix` and `push` over the neighbours in a topology, with weights (exchange.py has the
 definitions, also of compression and error feedback). All exchanges in one run of a block have the same round number,
 which selects the neighbours of a topology that changes. A plain mean adds in rank order; a real all-reduce may differ
-from it in the last bits.
+from it in the last bits. equilibration.py defines the scales of `equilibrate`.
 
 **Matrices.** A tensor is always stored flat, even if its extent differs from the parameter's (plan/extents.py).
 torch computes `@` and the other functions of matrices on each worker (plan/matrix_functions.py).
@@ -90,6 +90,7 @@ from relaxc.compiler.reference.environment import (
     keep_if_nonfinite,
     last_gradient_assignment,
 )
+from relaxc.compiler.reference.equilibration import measure, rescaled
 from relaxc.compiler.reference.exchange import (
     Encoded,
     ExchangeInstance,
@@ -102,9 +103,11 @@ from relaxc.compiler.reference.exchange import (
     shared_keys,
 )
 from relaxc.plan.enums import WHOLE, Extent
+from relaxc.plan.equilibration import PERIOD, Stack, stack_of
 from relaxc.plan.extents import resized, size_of
 from relaxc.plan.parameters import Parameter, assign, elements_before
 from relaxc.plan.random_numbers import geometric, matrix_key, stagger_offset
+from relaxc.plan.scales import Scales
 from relaxc.plan.topology.mixing import self_weight, weights
 from relaxc.plan.topology.topology import Topology
 
@@ -130,7 +133,8 @@ class Interpreter:
     (default: all). Several interpreters with one member each, and with the same `mailbox`, `arrivals` and `residuals`,
     are workers that run at different speeds (replay.py).
 
-    `residuals` has the compression errors that encoders remember, by (encoding id, parameter).
+    `residuals` has the compression errors that encoders remember, by (encoding id, parameter). `scales` has the scales
+    of `equilibrate`, by parameter.
     """
 
     _run_exchange = staticmethod(run_exchange)
@@ -159,6 +163,7 @@ class Interpreter:
         self.iteration = 0
         self.bodies = assign([body.selector for body in program.bodies], parameters)
         self.residuals: dict[tuple[int, int], Residuals] = {}
+        self.scales: dict[int, Scales] = {}
         self.everyone = tuple(range(workers))
         self.members = self.everyone if members is None else tuple(members)
         self.asynchronous = AsyncInterpreter(self, arrivals or FixedDelay(), mailbox or Mailbox(workers, seed))
@@ -374,6 +379,8 @@ class Interpreter:
             case Exchange(value=value) if self.asynchronous.is_asynchronous(e, scope):
                 self.asynchronous.send(e, self._evaluate(value, scope), scope)
                 return Read(f"{RESULT}{e.encoding_id}")
+            case Exchange(value=value) if e.smallest_gap and (stack := stack_of(scope.parameter)):
+                values = self._equilibrated_exchange(e, np.array(self._evaluate(value, scope)), stack, scope)
             case Exchange(value=value):
                 values = self._exchange(e, self._evaluate(value, scope), self._sized(e, scope))
             case Encode(value=value):
@@ -436,6 +443,23 @@ class Interpreter:
             scope = replace(scope, parameter=scalar_of(scope.parameter))
             return [np.asarray(v[0]) for v in self._exchange_tensors(exchange, values, scope)]
         return self._exchange_tensors(exchange, values, scope)
+
+    def _equilibrated_exchange(self, exchange: Exchange, gradients: Array, stack: Stack, scope: Scope) -> Values:
+        """Run the gradient exchange with scales. `gradients` has a row for each worker."""
+        parameter = scope.parameter
+        if parameter.index not in self.scales:
+            self.scales[parameter.index] = Scales(stack, exchange.smallest_gap)
+        scales = self.scales[parameter.index]
+        means = self._exchange(exchange, rescaled(np.multiply, gradients, scales, parameter), scope)
+        means = rescaled(np.divide, np.asarray(means), scales, parameter)
+        if self.iteration % PERIOD == 0:
+            self._drop_residuals(exchange, parameter, measure(gradients, scales, parameter))
+        return means
+
+    def _drop_residuals(self, exchange: Exchange, parameter: Parameter, where: Array) -> None:
+        residuals = self.residuals_of(exchange.encoding_id, parameter)
+        for residual in (*residuals.worker, residuals.owner):
+            residual[where] = 0
 
     def _exchange_tensors(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
         operands = [v if isinstance(v, Encoded) else scope.tensor(v) for v in values]

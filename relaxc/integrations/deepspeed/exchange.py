@@ -66,7 +66,8 @@ class ZeroExchange(Adapter):
         self.group = make_peers(groups.replica.size(), "gloo") if self._partition.is_offloaded else groups.peers
         weights = self._partition.weights()
         names = {p: name for name, p in engine.module.named_parameters() if p in weights}
-        self.fragments = {p: Fragment.of(weights[p], getattr(p, "ds_shape", p.shape), groups.replica) for p in names}
+        places = {p: (getattr(p, "ds_shape", p.shape), self._partition.first_element(p)) for p in names}
+        self.fragments = {p: Fragment.of(weights[p], *places[p], groups.replica) for p in names}
         self._by_name = {plain_name(names[p]): part for p, part in self.fragments.items()}
         plan = plan_of(None, None)
         trace = None if plan is None else plan.manifest.trace

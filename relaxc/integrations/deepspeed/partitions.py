@@ -44,6 +44,11 @@ class Stage1And2Partition:
                 weights[parameter] = flat[zero.grad_partition_insertion_offset[group][rank][key] :][:size]
         return weights
 
+    def first_element(self, parameter: nn.Parameter) -> int:
+        """Return the position of a fragment in its parameter."""
+        key, rank = self.zero.get_param_id(parameter), self.zero.dp_process_group.rank()
+        return max(int(of_group[rank].get(key, 0)) for of_group in self.zero.grad_start_offset.values())
+
     def gradients(self) -> Tensors:
         """Return the gradients of the fragments that aren't empty."""
         zero = self.zero
@@ -73,6 +78,9 @@ class Stage3Partition:
             weights[parameter] = _like_gradients(self, parameter.ds_tensor, master)[: self._size(parameter)]
         return weights
 
+    def first_element(self, parameter: Any) -> int:
+        return int(parameter.partition_numel() * self.zero.dp_process_group.rank())
+
     def gradients(self) -> Tensors:
         self.zero._fill_missing_grad_partitions()  # noqa: SLF001
         read = self.zero._get_fp32_grad_state_partition  # noqa: SLF001
@@ -80,8 +88,7 @@ class Stage3Partition:
 
     def _size(self, parameter: Any) -> int:
         """Return the number of elements in a fragment, without its padding, which must stay zero."""
-        part: int = parameter.partition_numel()
-        return max(0, min(part, int(parameter.ds_numel - part * self.zero.dp_process_group.rank())))
+        return max(0, min(int(parameter.partition_numel()), int(parameter.ds_numel) - self.first_element(parameter)))
 
 
 Partition = Stage1And2Partition | Stage3Partition

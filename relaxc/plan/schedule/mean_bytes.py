@@ -15,6 +15,7 @@ from functools import cache
 from typing import NamedTuple
 
 from relaxc.plan.enums import ControlKind
+from relaxc.plan.equilibration import NORM_BYTES, PERIOD, stack_of
 from relaxc.plan.manifest import ProgramPlan, predicates_of
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.scalar_expressions import evaluate
@@ -73,7 +74,7 @@ def _per_iteration(
     schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
 ) -> MeanBytes:
     """Add up the transfers of all buckets. `bytes_of` takes a bucket and the index of a transfer."""
-    total = 0.0
+    total = _norm_bytes(schedule) / PERIOD
     is_limit = False
     for bucket in schedule.buckets:
         fractions = _block_fractions(bucket.program, schedule.workers, iteration)
@@ -83,6 +84,13 @@ def _per_iteration(
                 total += fraction * bytes_of(bucket, index)
                 is_limit |= has_changing_period or transfer.asynchronous
     return MeanBytes(total, is_limit)
+
+
+def _norm_bytes(schedule: Schedule) -> float:
+    """Return the bytes that a worker sends for one measurement of `equilibrate`."""
+    buckets = (bucket for bucket in schedule.gradient_buckets if bucket.program.transfers[0].exchange.smallest_gap)
+    norms = sum(stack.norms for bucket in buckets for p in bucket.members if (stack := stack_of(p)))
+    return 2 * (schedule.workers - 1) / schedule.workers * NORM_BYTES * norms
 
 
 def _block_fractions(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple, dataclass
 
 from relaxc.plan.enums import Extent, OperandKind, OperationKind, Shape
+from relaxc.plan.equilibration import MEASURED_AT_ONCE, NORM_BYTES, stack_of
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import (
     SCRATCH_LIMIT,
@@ -25,7 +26,7 @@ from relaxc.plan.manifest import (
     predicates_of,
 )
 from relaxc.plan.message_layout import EXACT
-from relaxc.plan.parameters import Parameter
+from relaxc.plan.parameters import ITEM_BYTES, Parameter
 from relaxc.plan.schedule.buckets import Bucket, with_grown_buckets
 from relaxc.plan.schedule.control_flow import parts_of
 from relaxc.plan.schedule.host_slices import host_slices_of, memory_of
@@ -53,7 +54,7 @@ class MemoryUse:
     """The bytes that a plan needs on the GPU of one worker, by purpose."""
 
     states: int = 0
-    """States of programs and codecs, and residuals."""
+    """States of programs and codecs, residuals, and scales."""
     in_flight: int = 0
     """Values between the start of their exchange and the use of its result, and values that a delayed block reads."""
     saved: int = 0
@@ -87,9 +88,9 @@ def count_memory(
     """
     manifest = with_grown_buckets(manifest, parameters, workers)
     of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
-    total = MemoryUse()
+    total = _memory_of_scales(manifest, parameters, of_gradients)
     if (slices := host_slices_of(manifest, parameters, hosts)) is not None:
-        total = MemoryUse(workspace=memory_of(slices.pieces([bucket.parameters for bucket in of_gradients])))
+        total += MemoryUse(workspace=memory_of(slices.pieces([bucket.parameters for bucket in of_gradients])))
         parameters, hosts = slices.parts, None
     scratch = 0
     for buckets, programs in (
@@ -102,6 +103,15 @@ def count_memory(
                 total += counter.count()
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
+
+
+def _memory_of_scales(manifest: Manifest, parameters: Sequence[Parameter], buckets: Sequence[Bucket]) -> MemoryUse:
+    """Count the scales of `equilibrate` if each side has some, the norms, and the f64 values of a measurement."""
+    scaled = (parameters[p] for b in buckets if manifest.bodies[b.body].exchanges[0].smallest_gap for p in b.parameters)
+    norms = {p: stack.norms for p in scaled if (stack := stack_of(p))}
+    measured = min(max((p.elements for p in norms), default=0), MEASURED_AT_ONCE)
+    scales = sum(count * ITEM_BYTES[p.dtype] for p, count in norms.items())
+    return MemoryUse(states=scales, workspace=NORM_BYTES * (sum(norms.values()) + measured))
 
 
 def planned_memory(

@@ -439,12 +439,7 @@ def schedule_transfer(
     if exchange.codec is None:
         item_bytes = ITEM_BYTES[members[0].dtype] if transfer.is_gradient_exchange else members[0].real_bytes
         elements = sum(p.elements for p in members)
-        size = item_bytes * elements
-        sent = 2 * (workers - 1) * size // workers
-        if not (avoids_rings and workers > 1 and size > 0):
-            return TransferSchedule((), (), (), size, sent, first_tag)
-        direct = direct_sum_piece(elements, item_bytes, workers, rank, first_tag, bucket)
-        return TransferSchedule((direct,), (), (), 0, sent, first_tag + DIRECT_SUM_TAGS)
+        return schedule_sum(elements, item_bytes, workers, rank, first_tag, bucket, avoids_rings)
     layout = exchange.codec.layout
     real_bytes = members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
@@ -466,6 +461,18 @@ def schedule_transfer(
         sum(piece.sent for piece in pieces),
         first_tag + tags * len(pieces),
     )
+
+
+def schedule_sum(
+    elements: int, item_bytes: int, workers: int, rank: int, first_tag: int, bucket: int, avoids_rings: bool
+) -> TransferSchedule:
+    """Schedule a sum of uncompressed values. The last arguments are as for `schedule_transfer`."""
+    size = item_bytes * elements
+    sent = 2 * (workers - 1) * size // workers
+    if not (avoids_rings and workers > 1 and size > 0):
+        return TransferSchedule((), (), (), size, sent, first_tag)
+    direct = direct_sum_piece(elements, item_bytes, workers, rank, first_tag, bucket)
+    return TransferSchedule((direct,), (), (), 0, sent, first_tag + DIRECT_SUM_TAGS)
 
 
 def members_of(transfer: TransferPlan, members: Sequence[Parameter]) -> Sequence[Parameter]:

@@ -15,6 +15,7 @@ from relaxc.build import native
 from relaxc.model.parameters import views_like
 from relaxc.plan.manifest import GRAD
 from relaxc.plan.schedule.routes import ALL_RANKS
+from relaxc.worker.exchange.equilibration import Equilibration
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.transfers import TransferCache
 
@@ -25,10 +26,13 @@ TAG = 0
 class GradientBuckets:
     """Sends the buckets of gradients in their order, as one job of `engine`. Each source must have its gradient."""
 
-    def __init__(self, engine: native.Engine, transfers: TransferCache, buckets: Sequence[BoundBucket]) -> None:
+    def __init__(
+        self, engine: native.Engine, transfers: TransferCache, buckets: Sequence[BoundBucket], scales: Equilibration
+    ) -> None:
         self.engine = engine
         self.transfers = transfers
         self.buckets = buckets
+        self.equilibration = scales
         self.passes = 0
         """The number of backward passes that have ended, also if the plan has no bucket of gradients."""
         self.exchanges = 0
@@ -36,11 +40,17 @@ class GradientBuckets:
         self.scale = 1.0
         """The loss scale that the gradients and the residuals are multiplied by."""
         bound = [transfers.bound_transfer(bucket, 0, ALL_RANKS, 0) for bucket in buckets]
-        self._job = engine.make_exchange([piece for transfer in bound for piece in transfer.pieces])
+        pieces = [piece for transfer in bound for piece in transfer.pieces]
+        self._plain_job = engine.make_exchange(pieces)
+        self._measuring_job = engine.make_exchange(pieces + scales.pieces(transfers.hosts))
         self._views = [_views_of_buffer(bucket) for bucket in buckets]
         self._read = 0
         """How many buckets of this pass have all their gradients. With offload, their copies to the CPU have begun."""
         self._sent = 0
+
+    @property
+    def _job(self) -> native.PersistentExchange:
+        return self._measuring_job if self.equilibration.is_measuring else self._plain_job
 
     def set_scale(self, scale: float) -> None:
         """Give the residuals the loss scale of the pass that begins. Scaling by a power of two is exact."""
@@ -62,11 +72,13 @@ class GradientBuckets:
             if bucket.offloaded is not None and not bucket.offloaded.has_arrived([GRAD], wait):
                 return
             if self._sent == 0:
+                self.equilibration.begin(self.passes)
                 self.engine.start(self._job, self.passes, deferred=True, tag=TAG)
                 self.exchanges += 1
             if views := self._views[bucket.index]:
                 copy_each(views, _gradients(bucket))
                 bucket.memory.exchange_buffers[0][0].tensor.mul_(1 / bucket.bucket.workers)  # A sum could overflow.
+            self.equilibration.scale(bucket.index)
             self._sent += 1
             self.engine.mark_ready(self._job, bucket.index)
 
@@ -78,14 +90,21 @@ class GradientBuckets:
         self.send(len(self.buckets), wait=True)
         self._read = self._sent = 0
         self.passes += 1
+        if self.equilibration.is_measuring:
+            self.equilibration.sum_within_host(self.passes - 1)
+            self.engine.mark_ready(self._job, len(self.buckets))
         for bucket, views in zip(self.buckets, self._views, strict=True):
             self.engine.wait(self._job, bucket.index)
             if views:
                 copy_each(_gradients(bucket), views)
+            self.equilibration.unscale(bucket.index)
             if bucket.offloaded is not None:
                 bucket.offloaded.store([GRAD])
             if on_mean is not None:
                 on_mean(bucket.index, self.passes - 1)
+        if self.equilibration.is_measuring:
+            self.engine.wait(self._job, len(self.buckets))
+            self.equilibration.update(self.passes - 1)
 
 
 def _views_of_buffer(bucket: BoundBucket) -> list[torch.Tensor]:

@@ -45,6 +45,7 @@ from relaxc.plan.schedule.hosts_as_workers import Placement, Unsupported
 from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.worker.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.worker.exchange.equilibration import Equilibration
 from relaxc.worker.exchange.gradients import GradientBuckets
 from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.exchange.transfers import TransferCache
@@ -212,7 +213,9 @@ def make_connection(
         engine = make_engine(checked, groups, failures, channels.gradients, hosts=hosts)
         exchanged, transfers = sources, TransferCache(engine, hosts)
     buckets = [bind_bucket(checked, bucket, exchanged, engine) for bucket in schedule.gradient_buckets]
-    gradients = GradientBuckets(engine, transfers, tuple(buckets))
+    of_host = None if host is None else host.mean.engine
+    scales = Equilibration(buckets, parameters.parameters, parameters.local, scheduled.host_slices, of_host)
+    gradients = GradientBuckets(engine, transfers, tuple(buckets), scales)
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
     return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, window, host)

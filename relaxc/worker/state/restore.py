@@ -24,12 +24,16 @@ def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -
     for entry in entries(connection):
         if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
             entry.view.copy_(value if entry.scale == 1 else value * entry.scale)
+    connection.gradients.equilibration.load(values)
     load_counters(state, programs)
 
 
 @torch.no_grad()
 def reset_state(connection: Connection) -> None:
-    """Clear the residuals, and start all states from the weights in the model. No exchange may be in flight."""
+    """Clear the residuals, and start all states from the weights in the model. No exchange may be in flight.
+
+    The scales of `equilibrate` stay, since they must be equal on all workers, and one worker may restart alone.
+    """
     for entry in entries(connection):
         if entry.is_residual or entry.buffer.kind == "state":
             entry.view.zero_()

@@ -14,8 +14,8 @@ from relaxc.model.parameters import flat_view
 from relaxc.plan.parameters import Parameter
 from relaxc.worker.state.tensor_entries import Key
 
-KINDS_OF_BLOCKS = frozenset({"owner", "codec"})
-"""The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""
+KINDS_OF_BLOCKS = frozenset({"owner", "codec", "scales"})
+"""The kinds of keys whose values depend on the blocks or rows of a shard, and lack the shape of a parameter."""
 SHARD = "shard/"
 PART = "part of a DTensor"
 

@@ -34,6 +34,7 @@ def snapshot_keeping_exchanges(scheduled: ScheduledPlan, connection: Connection)
     programs.complete()
     programs.drain()
     values: dict[str, Any] = {entry.key: entry.cpu_copy() for entry in entries(connection) if entry.elements}
+    values |= connection.gradients.equilibration.state()
     return State.of(scheduled, values | running_counters(programs), connection.gradients.passes)
 
 
@@ -54,6 +55,7 @@ def snapshot_dropping_exchanges(scheduled: ScheduledPlan, connection: Connection
     kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
     kept = [entry for entry in kept if not entry.is_error_state(scheduled)]
     values = {entry.key: entry.unscaled() for entry in kept} | stopped_counters(connection.programs)
+    values |= connection.gradients.equilibration.state()
     state = State.of(scheduled, values, connection.gradients.passes)
     owned_from = {entry.key: entry.first for entry in kept if entry.buffer.kind == "owner"}
     return drop_rounds(replace(state, owned_from=owned_from), scheduled)

@@ -3,6 +3,7 @@
 Residuals are stored without the loss scale. A key has one of the forms in tensor_entries.py, or one of these:
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
+    scales/grad/NAME        the scales of `equilibrate`, as exponents
     weight/NAME             the weights, if they differ between the workers
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
@@ -82,7 +83,7 @@ def _is_shared(key: Key, bodies: Mapping[str, BodyPlan]) -> bool:
         return key.stem.split("/")[1] in bodies[key.parameter].replicated_states
     if key.kind == "buffer":
         return all(exchange.topology is None for exchange in bodies[key.parameter].exchanges)
-    return key.kind == "control"
+    return key.kind in ("control", "scales")
 
 
 @dataclass

@@ -233,6 +233,7 @@ def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -
     own = list(entries(connection))
     _refuse_unknown_keys(saved, own, connection)
     values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
+    values |= {key: saved.of_any_rank(key, len(v)) for key, v in connection.gradients.equilibration.state().items()}
     for group in connection.programs.lockstep_groups:
         values |= saved_scalars(saved, group, scheduled)
     if saved.same_workers:
@@ -242,10 +243,10 @@ def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -
 
 def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Connection) -> None:
     """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
-    known = {entry.key for entry in own}
+    known = {entry.key for entry in own} | connection.gradients.equilibration.state().keys()
     control = tuple(f"control/{p.name}/" for programs in connection.programs.per_optimizer for p in programs.parameters)
     for key in map(Key.parse, saved.state):
-        if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
+        if key.kind in {*KINDS, "control", "scales"} and key.stem not in known and not key.stem.startswith(control):
             raise another_plan(f"{key}, which this plan does not use")
 
 

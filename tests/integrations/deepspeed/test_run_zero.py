@@ -92,6 +92,13 @@ def test_zero_plus_plus_is_refused() -> None:
     assert re.match(r"RX0495: .* uses ZeRO\+\+", run(EXACT, *QUICK)["train_3_plusplus"]["error"])
 
 
+@pytest.mark.slow
+def test_fragments_get_the_scales_of_their_rows() -> None:
+    cases = ("weak_1", "weak_2_bf16", "weak_3")
+    for case, found in run("--spec compress=4bit,equilibrate=32 --shards host", *cases).items():
+        assert found["cosine"] > 0.95 and found["are_equal"], case
+
+
 # --- against DeepSpeed alone
 
 

@@ -44,6 +44,12 @@ def test_the_recommended_specs_add_few_bytes_with_4_workers(spec: str, most: flo
     assert count(spec, 4)[-1] <= most
 
 
+def test_scales_add_their_norms_and_the_values_of_one_measurement() -> None:
+    """The four matrices of each of the 12 layers have 16 times the width as rows and columns."""
+    added = count("compress = 4bit, equilibrate = 32", 4)[-1] - count("compress = 4bit", 4)[-1]
+    assert added * sum(p.elements for p in GPT2) == pytest.approx(12 * 16 * 768 * (4 + 8) + 8 * 2**20)
+
+
 @pytest.mark.parametrize("spec", ["late_updates", "late_signs"])
 def test_the_log_suggests_local_steps_only_with_enough_free_memory(spec: str) -> None:
     assert count(spec, 2)[-1] * sum(p.elements for p in GPT2) <= sum(map(local_steps_bytes, GPT2))

@@ -169,6 +169,26 @@ def names(stage, words):
     return {"sent": sent}
 
 
+class WeakRows(nn.Module):
+    """The odd rows of its gradient are weak. The border between two partitions lies in the middle of a row."""
+
+    def __init__(self):
+        super().__init__()
+        self.matrix, self.bias = nn.Parameter(torch.zeros(131, 97)), nn.Parameter(torch.zeros(4))
+        self.given = torch.randn(131, 97, generator=torch.Generator().manual_seed(0))
+        self.given[1::2] /= 1000
+
+    def forward(self, _tokens):
+        return (self.matrix * self.given.to(self.matrix)).sum() + self.bias.sum()
+
+
+def weak(stage, words):
+    """Also return the smallest cosine between a row's gradient and its updates."""
+    engine = start(stage, words, model := WeakRows())
+    result = run_steps(engine, words)
+    return result | {"cosine": torch.cosine_similarity(-weights_of(model)["matrix"].float(), model.given).min().item()}
+
+
 def load(stage, words):
     """Write weights on single ranks under `zero.Init`, as `from_pretrained` and the initializers of models do."""
     torch.manual_seed(dist.get_rank())

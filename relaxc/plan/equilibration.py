@@ -1,0 +1,50 @@
+"""Defines which parameters `equilibrate` scales, and which matrices they consist of. scales.py computes the scales.
+
+The elements of a codec block share one step size, so the elements of a weak row round to 0 beside strong rows. The
+gradient exchange therefore multiplies weak rows and columns by powers of two, and divides their mean afterwards.
+"""
+
+from __future__ import annotations
+
+from math import prod
+from typing import NamedTuple
+
+from relaxc.plan.parameters import Parameter
+
+PERIOD = 15
+"""The exchanges from one measurement of the norms to the next. It is odd, so two losses that take turns both count."""
+LARGEST_EXPONENT = 12
+"""No scale of a row or a column exceeds this power of two."""
+NORM_BYTES = 8
+"""The norms are summed in f64, so that the order of the additions doesn't decide a scale."""
+MEASURED_AT_ONCE = 1 << 20
+"""The most elements that a worker converts to f64 at a time."""
+SMALLEST_STACKED_SIDE = 16
+"""Three dimensions are a stack of matrices only if the last two have this size. Others belong to a convolution."""
+
+
+class Stack(NamedTuple):
+    """The sizes of a parameter as matrices. Only a stack of experts has more than one matrix."""
+
+    matrices: int
+    rows: int
+    columns: int
+
+    @property
+    def norms(self) -> int:
+        """The number of all rows and columns."""
+        return self.matrices * (self.rows + self.columns)
+
+
+def stack_of(parameter: Parameter) -> Stack | None:
+    """Return the matrices of a parameter, or None if it gets no scales.
+
+    A shard has its own matrices. A flat fragment lies in the matrices of the whole parameter, from `parameter.first`
+    on. An embedding gets no scales, since other rows are used in each step. In f16, a scaled element could overflow.
+    """
+    shape = parameter.shape if len(parameter.shape) > 1 else parameter.full_shape
+    if len(shape) < 2 or not parameter.elements or parameter.dtype == "f16" or "embedding" in parameter.roles:
+        return None
+    if len(shape) == 3 and min(shape[1:]) >= SMALLEST_STACKED_SIDE:
+        return Stack(*shape)
+    return Stack(1, shape[0], prod(shape[1:]))

@@ -1,0 +1,61 @@
+"""Computes the scales of `equilibrate` from the norms of rows and columns, for the interpreter and for real workers.
+
+The *gap* of a row is the mean of the nonzero norms of its matrix's rows, divided by its own norm. A row is *weak* if
+its gap is at least the spec's number. A measurement proposes for it the largest power of two within the gap, and 1 for
+all other rows. The scale is the smaller proposal of the last two measurements. The same holds for columns.
+
+Workers with different scales would get different means. So all workers start from the same norms, and this module uses
+only operations that give the same bits on each machine.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from relaxc.plan.equilibration import LARGEST_EXPONENT, Stack
+
+Lines = NDArray[Any]
+"""For each matrix of a stack, a value for each of its rows, and then a value for each of its columns."""
+
+
+class Scales:
+    """The scales of one parameter. They are 1 until its first measurement."""
+
+    def __init__(self, stack: Stack, smallest_gap: float) -> None:
+        self.stack = stack
+        self._smallest_gap = smallest_gap
+        self.exponents = np.zeros((2, stack.matrices, stack.rows + stack.columns), np.int8)
+        """The whole state: the exponents of the scales, and the exponents that the last measurement has proposed."""
+        self.exponents[1] = LARGEST_EXPONENT
+
+    @property
+    def factors(self) -> Lines:
+        factors: Lines = 1 << self.exponents[0].astype(np.int32)
+        return factors
+
+    def sides(self, lines: Lines) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Return the values of the rows and the values of the columns, as views that broadcast to the stack."""
+        return lines[:, : self.stack.rows, None], lines[:, None, self.stack.rows :]
+
+    def update(self, norms: Lines) -> Lines:
+        """Take a measurement: the L1 norms in f64, summed over the workers. Return where the scales have changed.
+
+        A matrix whose gradient is zero or not finite keeps its state.
+        """
+        is_measured = np.isfinite(norms).all(axis=1) & norms.any(axis=1)
+        proposed = np.hstack([self._proposed(side) for side in np.hsplit(norms[is_measured], [self.stack.rows])])
+        before = self.exponents[0].copy()
+        self.exponents[:, is_measured] = np.minimum(proposed, self.exponents[1, is_measured]), proposed
+        changed: Lines = self.exponents[0] != before
+        return changed
+
+    def _proposed(self, norms: NDArray[Any]) -> NDArray[Any]:
+        """Return the exponents for one side of each matrix."""
+        with np.errstate(all="ignore"):
+            total = norms.cumsum(axis=1)[:, -1:]  # The order within `sum` depends on the processor.
+            gaps = total / np.count_nonzero(norms, axis=1, keepdims=True) / norms
+        _, exponents = np.frexp(np.minimum(gaps, 2.0**LARGEST_EXPONENT))
+        return np.where((norms > 0) & (gaps >= self._smallest_gap), exponents - 1, 0)

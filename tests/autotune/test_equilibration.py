@@ -1,0 +1,47 @@
+"""The autotuner switches to a plan with `equilibrate`, and its check of the means knows the scales."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+import weak_rows
+from autotuning import SLOW, SLOW_LINK, as_patched, assert_equal_on_all_ranks, in_order, with_two_replicas
+from pool import Pool
+from simulated_link import TORCH, simulated_link
+from weak_rows import PRECISE, SPEC, Weights, gradient, worst_error
+
+import relaxc
+
+
+def autotuned(rank: int, workers: int, hosts: str, is_sharded: bool) -> None:
+    """In the third step of the trial, the scaled rows surge, and round the other rows to 0."""
+    plan = loops.plan(SPEC)
+    with simulated_link(hosts, SLOW_LINK) as link, patch("loops.plan", return_value=plan):
+        module, replicas = with_two_replicas(Weights()) if is_sharded else (Weights(), None)
+        optimizer, plans = torch.optim.SGD(module.parameters(), lr=1.0), []
+        model = as_patched(module) if is_sharded else relaxc.DistributedDataParallel(module)
+        while plans.count("four_bits") < 20 and len(plans) < 60:
+            given = gradient(dist.get_rank(replicas), 0)
+            given[1::2] *= 64 if plans.count("four_bits") == 3 else 1
+            optimizer.zero_grad()
+            model({"matrix": given}).backward()
+            optimizer.step()
+            plans.append(link.plan)
+        assert in_order(plans) == [TORCH, "four_bits"], link.lines
+        assert optimizer.state_dict().keys() == {"state", "param_groups"}
+        assert not optimizer._optimizer_step_pre_hooks and not optimizer._optimizer_step_post_hooks
+    mean = module.matrix.grad.full_tensor() if is_sharded else module.matrix.grad
+    assert worst_error(mean, weak_rows.mean(2 if is_sharded else workers, 0)) < PRECISE
+    assert_equal_on_all_ranks(module.parameters(), replicas)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "is_sharded"),
+    [("ab", False), pytest.param("aaab", False, marks=SLOW), pytest.param("aabb", True, marks=SLOW)],
+)
+def test_a_plan_with_scales_passes_its_trial_and_needs_no_optimizer(pool: Pool, hosts: str, is_sharded: bool) -> None:
+    pool.run(autotuned, len(hosts), hosts, is_sharded)

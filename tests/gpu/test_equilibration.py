@@ -1,0 +1,54 @@
+"""On GPUs, `equilibrate` gives the bits of the CPU, and the host waits for it only in a measurement."""
+
+from __future__ import annotations
+
+import gpu
+import loops
+import pytest
+import torch
+import weak_rows
+from pool import Pool
+from pretended_hosts import on_host
+from waiting import drain
+from weak_rows import SPEC, WITHOUT_SCALES
+
+
+def compare_with_cpu(rank: int, _workers: int, hosts: str, way: str) -> None:
+    """The first step measures, and drops residuals. The second one has the scales."""
+    device = gpu.use_device(rank)
+    options = {"offload": rank == 1} if way == "one rank offloads" else {"transport": way}
+    with on_host(hosts, rank):
+        wanted = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 2)
+        found = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 2, device, **options)
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.also_mock_nccl
+@pytest.mark.parametrize(("hosts", "way"), [("ab", "one rank offloads"), ("ab", "nccl"), ("aab", "nccl")])
+def test_the_means_have_the_bits_of_the_cpu(pool: Pool, hosts: str, way: str) -> None:
+    gpu.needs_devices(len(hosts))
+    pool.run(compare_with_cpu, len(hosts), hosts, way)
+
+
+def count(rank: int, _workers: int, spec: str, has_weak_rows: bool) -> gpu.Counts:
+    """Count the step after the first measurement."""
+    model = weak_rows.Weights().to(device := gpu.use_device(rank))
+    given = {"matrix": (weak_rows.gradient(rank, 0) if has_weak_rows else torch.ones(weak_rows.SHAPE)).to(device)}
+    relaxed = loops.attach(spec, model, transport="gloo")
+    for _ in range(3):
+        with gpu.counting() as counts:
+            model(given).backward()
+            loops.idle_step(relaxed)
+            drain(relaxed._worker.connection)
+        model.zero_grad()
+    relaxed.detach()
+    return counts
+
+
+@gpu.only_mock_gpu
+@pytest.mark.parametrize(("has_weak_rows", "operators"), [(True, 4), (False, 0)])
+def test_between_measurements_only_weak_rows_cost_anything(pool: Pool, has_weak_rows: bool, operators: int) -> None:
+    found, plain = (pool.run(count, 2, spec, has_weak_rows)[0] for spec in (SPEC, WITHOUT_SCALES))
+    assert found.operators == plain.operators + operators
+    for name in ("host_waits", "copies_to_host", "copies_to_device", "launches"):
+        assert getattr(found, name) == getattr(plain, name), name

@@ -1,0 +1,66 @@
+"""Which parameters `equilibrate` scales, and the scales that follow from the norms of their rows and columns."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from relaxc.plan.equilibration import Stack, stack_of
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.scales import Scales
+
+
+@pytest.mark.parametrize(
+    ("parameter", "stack"),
+    [
+        (Parameter(0, "linear", (5, 7), "bf16"), (1, 5, 7)),
+        (Parameter(0, "conv2d", (5, 16, 16, 16), "f32"), (1, 5, 4096)),
+        (Parameter(0, "conv1d", (32, 32, 15), "f32"), (1, 32, 480)),
+        (Parameter(0, "experts", (4, 16, 32), "f32"), (4, 16, 32)),
+        (Parameter(0, "shard", (3, 7), "f32", (5, 7)), (1, 3, 7)),
+        (Parameter(0, "fragment", (9,), "f32", (5, 7), first=20), (1, 5, 7)),
+        (Parameter(0, "empty fragment", (0,), "f32", (5, 7)), None),
+        (Parameter(0, "vector", (7,), "f32"), None),
+        (Parameter(0, "half", (5, 7), "f16"), None),
+        (Parameter(0, "embedding", (5, 7), "f32", roles=("embedding", "output")), None),
+    ],
+    ids=lambda value: getattr(value, "name", ""),
+)
+def test_the_matrices_of_a_parameter(parameter: Parameter, stack: tuple[int, ...] | None) -> None:
+    assert stack_of(parameter) == stack
+
+
+def scales_after(*gaps: float) -> list[int]:
+    """Return the scale of a row after each measurement. The mean of the two rows that aren't zero is 1."""
+    scales, found = Scales(Stack(1, 3, 1), 32), []
+    for gap in gaps:
+        before = scales.factors
+        changed = scales.update(np.array([[1 / gap, 2 - 1 / gap, 0, 2]]))
+        assert (changed == (scales.factors != before)).all() and (scales.factors[0, 1:] == 1).all()
+        found.append(int(scales.factors[0, 0]))
+    return found
+
+
+@pytest.mark.parametrize(("gap", "scale"), [(1, 1), (31.9, 1), (32, 32), (63.9, 32), (64, 64), (1e30, 4096)])
+def test_a_weak_row_gets_the_largest_power_of_two_within_its_gap(gap: float, scale: int) -> None:
+    assert scales_after(gap) == [scale]
+
+
+def test_a_scale_falls_at_once_and_rises_after_two_measurements() -> None:
+    assert scales_after(512, 64, 512, 512, 1, 512) == [512, 64, 64, 512, 1, 1]
+
+
+@pytest.mark.parametrize("useless", [[np.inf, 1, np.inf], [1, np.nan, np.nan], [0, 0, 0]])
+def test_a_matrix_that_is_zero_or_not_finite_keeps_its_state(useless: list[float]) -> None:
+    scales = Scales(Stack(2, 2, 1), 32)
+    scales.update(np.array([[1.0, 127, 128]] * 2))
+    before = scales.exponents[:, 0].copy()
+    scales.update(np.array([useless, [1, 1, 2]], np.float64))
+    assert (scales.exponents[:, 0] == before).all() and scales.factors[:, 0].tolist() == [64, 1]
+    assert not scales.update(np.array([useless] * 2, np.float64)).any()
+
+
+def test_each_side_of_each_matrix_has_its_own_mean() -> None:
+    scales = Scales(Stack(2, 2, 2), 32)
+    scales.update(np.array([[1, 127, 64, 64], [2**-20, 2**-20, 255 * 2**-27, 2**-27]]))
+    assert scales.factors.tolist() == [[64, 1, 1, 1], [1, 1, 1, 128]]
