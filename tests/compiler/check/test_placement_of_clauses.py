@@ -20,7 +20,7 @@ CLAUSES = (
     "compress = 4bit", "compress = modulo(8bit)", "compress = lowrank(2)", "feedback = worker", "delay = 2",
     "delay = async", "compensate = none", "route = gather", "route = torus", "topology = ring", "topology = all",
     "every = 4", "gamma = 0.3", "rate = 0.5", "momentum = 0.5", "ramp = 5", "warmup = 10", "b1 = 0.8", "b2 = 0.9",
-    "eps = 1e-6", "period = 4", "late = 1", "workers = 4",
+    "eps = 1e-6", "period = 4", "late = 1", "workers = 4", "equilibrate = 32",
 )  # fmt: skip
 
 
