@@ -75,7 +75,7 @@ def resumed(script: Script, family: str, is_elastic: bool, of_plan: dict[str, An
         if of_plan is not None:
             relaxed.load_state_dict(of_plan)
         first = relaxed.iterations
-        while relaxed.iterations < first + 9:
+        while relaxed.iterations < SAVED + 9:  # The workers may begin at different iterations.
             script.train(1)
         relaxed.detach()
     loops.close(loops.weights(script.model), weights)
