@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 class _Model(NamedTuple):
     parameters: Sequence[Parameter]
-    trace: ModelTrace
+    trace_failure: str
+    trace: ModelTrace | None = None
+    """None in a prediction, whose profile keeps only the times of the trace."""
 
 
 def explain(
@@ -48,7 +50,7 @@ def explain(
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
         spec_commands.show(errors if counted is None else counted.warnings)
-        _print_program(program, counts, None if model is None else _Model(*model_options.read_model(model, sample)))
+        _print_program(program, counts, None if model is None else _read_model(model, sample))
         return 0
     if model is None or network is None or not counts:
         raise UsageError('a prediction takes --model, --computation, --network "1Gbps, 200us" and --workers')
@@ -56,22 +58,28 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
-    from relaxc.model.profile import estimated_profile, parameters_of, with_shards
+    from relaxc.model.profile import parameters_of
     from relaxc.predict.network_text import parse_network
     from relaxc.predict.ranking import Target
 
     link = parse_network(network)  # mistakes are reported before the model is loaded
     clusters = [model_options.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
-    parameters, model_trace = model_options.read_model(model, sample)
-    profile = with_shards(estimated_profile(parameters, seconds, "cuda", model_trace), shards)
-    _print_program(program, counts, _Model(parameters_of(profile), model_trace))
+    profile = model_options.profile_of(model, sample, seconds, shards)
+    _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
         report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
     for note in model_options.notes(profile):
         print(f"  note: {note}")
     return 0
+
+
+def _read_model(option: str, sample: str | None) -> _Model:
+    from relaxc.cli.model_options import read_model
+
+    parameters, trace = read_model(option, sample)
+    return _Model(parameters, trace.failure, trace)
 
 
 def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
@@ -95,9 +103,9 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     manifest = emit(program.program, paths, program.summaries, "", parameters=()).manifest
     print(explain(program.program, paths, program.summaries, counts or [2, 4, 8], counts), end="")
     if model is not None:
-        source = f"the classes of the modules, since {model.trace.failure}" if model.trace.failure else "the FX graph"
+        source = f"the classes of the modules, since {model.trace_failure}" if model.trace_failure else "the FX graph"
         print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
-        for warning in guess_warnings(manifest, *model):
+        for warning in () if model.trace is None else guess_warnings(manifest, model.parameters, model.trace):
             sys.stderr.write(f"warning: {warning}\n")
         for statement in (
             () if library.is_unchanged_spec(program.spec.source) else unused_statements(manifest, model.parameters)
