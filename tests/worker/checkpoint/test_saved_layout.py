@@ -156,10 +156,11 @@ def test_the_log_says_once_why_an_entry_is_dropped(pool: Pool, is_elastic: bool,
 
 
 def as_a_member(_rank: int, workers: int, change: str = "memory format") -> str:
-    _, _, of_plan = saved_run("diloco")
+    states: list[Any] = [None] * workers  # The ranks in a membership may differ from those in the pool.
+    dist.all_gather_object(states, saved_run("diloco")[2])
     with same_members(workers) as membership:
         relaxed = Script(change).attach("diloco", membership=membership)
-        message = loops.refused("RX0606", lambda: relaxed.load_state_dict(of_plan))
+        message = loops.refused("RX0606", lambda: relaxed.load_state_dict(states[membership.rank]))
         relaxed.detach()
     return message
 
