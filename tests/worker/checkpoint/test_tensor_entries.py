@@ -53,7 +53,8 @@ def one_list(rank: int, workers: int, spec: str) -> None:
     state = relaxed.state_dict()
     listed = [entry for entry in entries(relaxed._worker.connection) if entry.view.numel()]
     saved = {key for key, value in state.items() if isinstance(value, torch.Tensor)}
-    assert {key for key in saved if not key.startswith("weight/")} == {f"{entry.key}/rank{rank}" for entry in listed}
+    of_plan = {key for key in saved if not key.startswith(("weight/", "checksum/"))}
+    assert of_plan == {f"{entry.key}/rank{rank}" for entry in listed}
     relaxed.detach()
 
 
