@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from benchmarks.convergence.efficiency import efficiency
-from benchmarks.convergence.loss_ratios import loss_ratio
+from benchmarks.convergence.loss_ratios import stress_result
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, REAL, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.publish import publish
@@ -41,7 +41,7 @@ def tasks_named(names: Sequence[str]) -> list[Task]:
 
 def measure(saved: SavedRuns, task: Task, spec: str, seeds: int) -> None:
     """Train the missing runs for the figure of a spec on a task."""
-    (loss_ratio if task in STRESS_TESTS else efficiency)(saved, task, spec, seeds)
+    (stress_result if task in STRESS_TESTS else efficiency)(saved, task, spec, seeds)
 
 
 @contextmanager

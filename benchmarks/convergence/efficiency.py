@@ -58,6 +58,12 @@ def ddp_runs(task: Task, seed: int) -> list[Run]:
     return [Run(replace(task, steps=task.steps // divisor), seed=seed) for divisor in SHORTER]
 
 
+def ddp_losses(saved: SavedRuns, task: Task, seeds: int) -> list[tuple[int, float]]:
+    """Return the steps and the mean loss of each length of `ddp_runs`. Missing runs are trained."""
+    by_length = zip(*(ddp_runs(task, seed) for seed in range(seeds)), strict=True)
+    return [(runs[0].task.steps, fmean(map(saved.loss, runs))) for runs in by_length]
+
+
 def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int) -> Efficiency:
     """Return the efficiency of the mean loss over the first `seeds` seeds. Missing runs are trained.
 
@@ -65,8 +71,7 @@ def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int) -> Efficienc
 
     Raises ValueError if DDP doesn't gain from more steps.
     """
-    by_length = zip(*(ddp_runs(task, seed) for seed in range(seeds)), strict=True)
-    scale = [(runs[0].task.steps, fmean(map(saved.loss, runs))) for runs in by_length]
+    scale = ddp_losses(saved, task, seeds)
     if not all(math.inf > short > long for (_, short), (_, long) in pairwise(scale)):
         raise ValueError(f"the loss of DDP on {task.name} doesn't fall with its steps: {scale}. Lower the task's rate")
     # A plan and DDP get the same batches, so their difference varies far less between seeds than their losses do.

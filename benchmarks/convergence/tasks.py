@@ -158,12 +158,18 @@ STRESS_TESTS = (
          stress.RawTargets(64, transposed=True), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("half_raw_targets", "a regression in which every second target is 100 times as large",
          stress.HalfRawTargets(64), UNCLIPPED, 320, 0.008, is_tuned=False),
+    Task("half_dense_targets", "the same, but each target depends on all inputs",
+         stress.HalfDenseTargets(64, transposed=False), UNCLIPPED, 240, 0.002, is_tuned=False),
+    Task("half_dense_targets_transposed", "the same with a weight of the shape (inputs, outputs)",
+         stress.HalfDenseTargets(64, transposed=True), UNCLIPPED, 240, 0.002, is_tuned=False),
+    Task("half_dense_experts", "the same with a stack of 4 experts, of the shape (experts, outputs, inputs)",
+         stress.HalfDenseTargets(64, transposed=False, experts=4), UNCLIPPED, 240, 0.002, is_tuned=False),
     Task("spikes", "a regression with clipping, in which 1 batch in 40 has 100,000 times the gradient",
          stress.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
     Task("two_losses", "two losses of different sizes on one trunk, each with its own Adam",
          stress.TwoLosses(32), TWO_OPTIMIZERS, 400, 0.002, is_tuned=False),
 )
-"""These tasks are made to show a codec's faults. They are judged by their loss, and have no efficiency."""
+"""These tasks are made to show a codec's faults. They are judged by their loss, and count in no spec's efficiency."""
 # fmt: on
 ORDINARY = (*SMALL, *REAL)
 _BY_NAME = {task.name: task for task in SMALL}

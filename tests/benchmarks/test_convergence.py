@@ -19,9 +19,10 @@ from benchmarks.convergence.__main__ import main
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
+from benchmarks.convergence.loss_ratios import stress_result
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.specs import WITHOUT_CURES
+from benchmarks.convergence.specs import WITH_SCALES, WITHOUT_CURES
 from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data
@@ -178,6 +179,21 @@ def test_the_task_in_bf16_has_gradients_in_bf16() -> None:
 @pytest.mark.parametrize("name", ["raw_inputs", "raw_targets_transposed", "spikes", "two_losses"])
 def test_a_stress_test_shows_the_faults_of_a_plain_codec(name: str) -> None:
     assert train(Run(TASKS[name], WITHOUT_CURES)).loss > 1.3 * train(Run(TASKS[name])).loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["half_dense_targets", "half_dense_targets_transposed", "half_dense_experts"])
+def test_scales_cure_the_weak_rows_of_a_stress_test(name: str) -> None:
+    task = replace(TASKS[name], steps=120)
+    assert train(Run(task, WITH_SCALES)).loss < train(Run(task, "compress = 2bit")).loss / 2
+
+
+def test_a_stress_test_has_an_efficiency_if_the_loss_of_ddp_still_falls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = TASKS["spikes"]
+    monkeypatch.setattr(results, "train", lambda run: Outcome((1 + (run.spec != "allreduce")) / run.task.steps))
+    assert stress_result(SavedRuns(tmp_path / "results.jsonl"), task, "two_bits", 1) == "2.00 (0.50)"
 
 
 @pytest.mark.slow

@@ -22,14 +22,17 @@ def _units(factor: float, every: int) -> Tensor:
 
 
 class _Layer(nn.Module):
-    """A linear layer without a bias. Its weight has the layout of nn.Linear, or of GPT-2's Conv1D if `transposed`."""
+    """A linear layer without a bias. Its weight has the layout of nn.Linear, or of GPT-2's Conv1D if `transposed`.
+
+    A weight of three dimensions is a stack of layers, whose outputs are concatenated.
+    """
 
     def __init__(self, weight: Tensor, transposed: bool) -> None:
         super().__init__()
         self.weight, self.transposed = nn.Parameter(weight.T.contiguous() if transposed else weight), transposed
 
     def forward(self, x: Tensor) -> Tensor:
-        return x @ self.weight if self.transposed else functional.linear(x, self.weight)
+        return x @ self.weight if self.transposed else functional.linear(x, self.weight.flatten(end_dim=-2))
 
 
 @dataclass(frozen=True)
@@ -104,6 +107,38 @@ class _NoisyTargets(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         errors = (self.layer(x) - x - self.noise * torch.randn_like(x)).square()
         return errors.mean() if self.training else errors[:, self.noise == 0].mean()
+
+
+@dataclass(frozen=True)
+class HalfDenseTargets(_Regression):
+    """As `HalfRawTargets`, but each target depends on all columns, so no few large gradients can carry a weak row.
+
+    With several `experts`, the weight is a stack of matrices. Each has its own targets, and other rows that are noisy.
+    """
+
+    transposed: bool
+    experts: int = 1
+    factor: float = 100.0
+
+    def model(self) -> nn.Module:
+        of_experts = (_units(self.factor, 2) - 1).chunk(self.experts)
+        return _DenseTargets([noise.roll(index) for index, noise in enumerate(of_experts)], self.transposed)
+
+
+class _DenseTargets(nn.Module):
+    """`noise` has the size of each target's additional noise, by expert."""
+
+    def __init__(self, noise: list[Tensor], transposed: bool) -> None:
+        super().__init__()
+        self.noise = torch.cat(noise)
+        self.truth = torch.randn(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) / WIDTH**0.5
+        self.layer = _Layer(torch.zeros(len(noise), len(noise[0]), WIDTH).squeeze(0), transposed)
+
+    def forward(self, x: Tensor) -> Tensor:
+        errors = self.layer(x) - x @ self.truth
+        if self.training:
+            return (errors - (self.noise + 0.5) * torch.randn_like(x)).square().mean()
+        return errors[:, self.noise == 0].square().mean()
 
 
 @dataclass(frozen=True)
