@@ -74,7 +74,7 @@ class Piece:
     def __init__(
         self, bucket: int, buffers: Sequence[Tensor] = ..., phases: Sequence[Sequence[Action]] = ...,
         sum: Tensor | None = None, zero_copy: bool = False, transient: Tensor | None = None,
-        staging: Sequence[tuple[int, int]] = ..., bytes: int = 0,
+        staging: Sequence[tuple[int, int]] = ..., bytes: int = 0, tag: int = 0,
     ) -> None: ...  # fmt: skip
 
 class PersistentExchange: ...
@@ -102,7 +102,7 @@ class DeviceLibrary:
 class Engine:
     def __init__(
         self, channel: Channel, rank: int, workers: int, seed: int, library: str | None, callbacks: FailureCallbacks,
-        tolerates_failures: bool = False, device: DeviceLibrary | None = None,
+        tolerates_failures: bool = False, device: DeviceLibrary | None = None, concurrent: bool = False,
     ) -> None: ...  # fmt: skip
     def call(
         self, symbol: str, label: str, segments: Sequence[Segment], inputs: Sequence[Tensor] = ...,

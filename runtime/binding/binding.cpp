@@ -95,16 +95,17 @@ void run_calls(const Calls& calls, uint64_t iteration, std::vector<double> scala
   for (const auto& call : calls) call->run(arguments);
 }
 
-// An engine with its exchange thread, and the kernels of the plan.
+// An engine with its exchange threads, and the kernels of the plan.
 class PyEngine {
  public:
   PyEngine(const Channel& channel, int rank, int workers, uint64_t seed, const std::optional<std::string>& library,
-           const py::object& callbacks, bool tolerates_failures, const Device& device)
+           const py::object& callbacks, bool tolerates_failures, const Device& device, bool concurrent)
       : worker_{rank, workers, seed}, device_library_(device) {
     auto transport = make_transport(workers > 1 ? channel : Channel{}, device_of(device));
     queue_ = std::make_shared<ExchangeQueue>(std::move(transport), device_of(device));
     queue_->workers = static_cast<uint64_t>(workers);
     queue_->window = channel.window;
+    queue_->concurrent = concurrent;
     if (library) library_ = std::make_shared<Library>(*library);
     engine = std::make_unique<Engine>(queue_, tolerates_failures);
     engine->callbacks = failure_callbacks(callbacks);
@@ -239,13 +240,13 @@ void define_schedule(py::module_& module) {
   py::class_<Piece>(module, "Piece")
       .def(py::init([](int bucket, std::vector<at::Tensor> buffers, std::vector<Phase> phases,
                        const std::optional<at::Tensor>& sum, bool zero_copy, const std::optional<at::Tensor>& transient,
-                       decltype(Piece::staging) staging, uint64_t bytes) {
+                       decltype(Piece::staging) staging, uint64_t bytes, int tag) {
              return Piece{bucket, std::move(buffers), std::move(phases), sum.value_or(at::Tensor()), zero_copy,
-                          transient.value_or(at::Tensor()), std::move(staging), bytes};
+                          transient.value_or(at::Tensor()), std::move(staging), bytes, tag};
            }),
            py::arg("bucket"), py::arg("buffers") = std::vector<at::Tensor>(), py::arg("phases") = std::vector<Phase>(),
            py::arg("sum") = py::none(), py::arg("zero_copy") = false, py::arg("transient") = py::none(),
-           py::arg("staging") = decltype(Piece::staging)(), py::arg("bytes") = 0);
+           py::arg("staging") = decltype(Piece::staging)(), py::arg("bytes") = 0, py::arg("tag") = 0);
   py::class_<PersistentExchange, std::shared_ptr<PersistentExchange>>(module, "PersistentExchange");
 }
 
@@ -255,9 +256,10 @@ void define_engine(py::module_& module) {
   using NoGil = py::call_guard<py::gil_scoped_release>;
   py::class_<Self>(module, "Engine")
       .def(py::init<const Channel&, int, int, uint64_t, const std::optional<std::string>&, const py::object&, bool,
-                    const Device&>(),
+                    const Device&, bool>(),
            py::arg("channel"), py::arg("rank"), py::arg("workers"), py::arg("seed"), py::arg("library"),
-           py::arg("callbacks"), py::arg("tolerates_failures") = false, py::arg("device") = py::none())
+           py::arg("callbacks"), py::arg("tolerates_failures") = false, py::arg("device") = py::none(),
+           py::arg("concurrent") = false)
       .def("call", &Self::call, py::arg("symbol"), py::arg("label"), py::arg("segments"),
            py::arg("inputs") = std::vector<at::Tensor>(), py::arg("output") = py::none(), py::arg("encoding_id") = 0,
            py::arg("owner") = false, py::arg("references") = nullptr, py::arg("self_input") = -1)

@@ -22,6 +22,7 @@ std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pie
     if (piece.bucket < 0 || static_cast<size_t>(piece.bucket) + 1 < schedule->buckets)
       throw std::invalid_argument("the pieces of an exchange are not in the order of their buckets");
     schedule->buckets = piece.bucket + 1;
+    schedule->has_collectives |= piece.is_collective();
   }
   schedule->pieces = std::move(pieces);
   return std::make_shared<PersistentExchange>(PersistentExchange{std::move(schedule), nullptr});

@@ -18,7 +18,7 @@ struct PersistentExchange {
 
 class Engine {
  public:
-  // Starts the exchange thread.
+  // Starts the first exchange thread.
   explicit Engine(std::shared_ptr<ExchangeQueue> queue, bool tolerates_failures = false);
 
   FailureCallbacks callbacks;

@@ -11,7 +11,6 @@
 #include <utility>
 
 #include "engine/work_state.h"
-#include "kernels/on_demand.h"
 
 namespace relaxc {
 namespace {
@@ -33,10 +32,6 @@ constexpr size_t last_slot = std::numeric_limits<size_t>::max();
 // stream, and there a collective call of the script may be waiting for the failed worker.
 constexpr std::chrono::seconds give_up_limit{5};
 
-uint64_t nanoseconds_since(Clock::time_point start) {
-  return std::chrono::duration_cast<std::chrono::nanoseconds>(Clock::now() - start).count();
-}
-
 // Sets the number of OpenMP threads for the calling thread only. at::set_num_threads() would also change the number for
 // all threads that start later.
 void set_num_threads([[maybe_unused]] int threads) {
@@ -48,7 +43,11 @@ void set_num_threads([[maybe_unused]] int threads) {
 }  // namespace
 
 ExchangeQueue::ExchangeQueue(std::unique_ptr<Transport> transport, c10::Device device)
-    : transport_(std::move(transport)), is_ordered_(transport_->matches_by_order()), pid_(getpid()), device_(device) {
+    : transport_(std::move(transport)),
+      is_ordered_(transport_->matches_by_order()),
+      pid_(getpid()),
+      device_(device),
+      stream_(high_priority_stream(device)) {
   transport_->on_failure = [this](uint64_t iteration, int bucket, const std::string& what) {
     fail_all(iteration, bucket, what);
   };
@@ -59,24 +58,39 @@ ExchangeQueue::~ExchangeQueue() {
 }
 
 void ExchangeQueue::start() {
-  thread_ = std::thread([this] { run_thread(); });
+  std::lock_guard<std::mutex> lock(mutex_);
+  add_thread();
+}
+
+// Whether all threads would be busy with other works of the same iteration. The caller holds the mutex.
+bool ExchangeQueue::needs_thread(const Work& work) const {
+  if (!concurrent || tolerates_failures || is_ordered_ || workers == 1) return false;
+  const auto is_of_iteration = [&](const auto& other) { return other->iteration == work.iteration; };
+  const auto others = std::count_if(running_.begin(), running_.end(), is_of_iteration) +
+                      std::count_if(queued_.begin(), queued_.end(), is_of_iteration);
+  return static_cast<size_t>(others) >= threads_.size();
+}
+
+// The caller holds the mutex.
+void ExchangeQueue::add_thread() {
+  threads_.emplace_back([this] { run_thread(); });
 }
 
 void ExchangeQueue::stop() {
   if (is_forked()) {
-    if (thread_.joinable()) thread_.detach();  // a forked process lacks the thread, so join() would never return
+    for (std::thread& thread : threads_)
+      if (thread.joinable()) thread.detach();  // a forked process lacks the thread, so join() would never return
     return;
   }
-  if (thread_.joinable()) {
-    interrupt();
-    thread_.join();
-  }
   if (!transport_) return;
+  interrupt();  // push() adds no thread from now on
+  for (std::thread& thread : threads_)
+    if (thread.joinable()) thread.join();
   transport_.reset();  // closes the connections unless they are shared, and may still call on_failure
   orphaned_requests_.clear();
 }
 
-// Tells the thread to end, and aborts whatever is in flight.
+// Tells the threads to end, and aborts whatever is in flight.
 void ExchangeQueue::interrupt() {
   const bool is_confirmed = transport_->wait_confirmed(transport_->launches(), 0);
   bool in_flight;
@@ -85,8 +99,9 @@ void ExchangeQueue::interrupt() {
     stopping_ = true;
     if (!failure_ && (!queued_.empty() || !is_confirmed))
       failure_ = Failure{queued_.empty() ? 0 : queued_.front()->iteration, -1, -1, "stopped"};
-    in_flight = failure_ || current_;
-    if (awaited_request_ != nullptr) awaited_request_->abort();
+    in_flight = failure_ || !running_.empty();
+    for (const auto& work : running_)
+      if (work->awaited_request != nullptr) work->awaited_request->abort();
   }
   if (in_flight) transport_->abort();
   work_available_.notify_all();
@@ -98,7 +113,7 @@ void ExchangeQueue::give_up() {
   fail_all(0, -1, "given up");
   interrupt();
   std::unique_lock<std::mutex> lock(mutex_);
-  completed_.wait_for(lock, give_up_limit, [&] { return thread_ended_; });
+  completed_.wait_for(lock, give_up_limit, [&] { return ended_threads_ == threads_.size(); });
 }
 
 void ExchangeQueue::fail_all(uint64_t iteration, int bucket, const std::string& what) {
@@ -117,9 +132,10 @@ void ExchangeQueue::push(std::shared_ptr<Work> work) {
   {
     std::lock_guard<std::mutex> lock(mutex_);
     if (stopping_) throw std::runtime_error("the exchange has ended");
+    if (needs_thread(*work)) add_thread();
     queued_.push_back(std::move(work));
   }
-  work_available_.notify_one();
+  work_available_.notify_all();
 }
 
 void ExchangeQueue::mark_ready(Work& work, int bucket) {
@@ -129,9 +145,9 @@ void ExchangeQueue::mark_ready(Work& work, int bucket) {
     std::lock_guard<std::mutex> lock(mutex_);
     work.ready_events[bucket] = std::move(event);
     work.ready[bucket] = 1;
-    wake = awaited_bucket_ == bucket;
+    wake = work.awaited_bucket == bucket;
   }
-  if (wake) work_available_.notify_one();
+  if (wake) work_available_.notify_all();
 }
 
 void ExchangeQueue::abort(const std::shared_ptr<Work>& work) {
@@ -144,9 +160,16 @@ void ExchangeQueue::abort(const std::shared_ptr<Work>& work) {
       queued_.erase(position);
       work->failure = Failure{work->iteration, -1, -1, "aborted"};
     }
-    if (current_ == work && awaited_request_ != nullptr) awaited_request_->abort();
+    if (work->awaited_request != nullptr) work->awaited_request->abort();
   }
   completed_.notify_all();
+}
+
+int ExchangeQueue::awaited_peer() const {
+  std::lock_guard<std::mutex> lock(mutex_);
+  for (const auto& work : running_)
+    if (work->awaited_request != nullptr) return work->awaited_peer;
+  return last_awaited_peer_;
 }
 
 std::optional<Failure> ExchangeQueue::failure() const {
@@ -191,15 +214,16 @@ bool ExchangeQueue::wait_finished(const Work& work, int ms) const {
 }
 
 bool ExchangeQueue::wait_idle(int ms) const {
-  return wait_until(ms, [&] { return queued_.empty() && !current_; }) && wait_confirmed(last_launches_, ms);
+  return wait_until(ms, [&] { return queued_.empty() && running_.empty(); }) && wait_confirmed(last_launches_, ms);
 }
 
 bool ExchangeQueue::wait_launched(int ms) const {
   if (!is_ordered_) return true;
   return wait_until(ms, [&] {
     if (stopping_ || failure_) return true;
-    if (awaited_bucket_ >= 0) return current_->ready[awaited_bucket_] == 0;
-    return queued_.empty() && (!current_ || current_launched_);
+    if (running_.empty()) return queued_.empty();
+    const Work& work = *running_.front();  // with NCCL there is one thread
+    return work.awaited_bucket >= 0 ? work.ready[work.awaited_bucket] == 0 : queued_.empty() && work.launched;
   });
 }
 
@@ -224,14 +248,14 @@ void ExchangeQueue::stream_wait_idle() const {
   stream_wait(device_, event);
 }
 
-// --- the exchange thread
+// --- an exchange thread
 
 // Catches all exceptions, since an uncaught exception would end the process. After a GPU has failed, every call to it
 // throws, even within the functions that handle failures.
 void ExchangeQueue::run_thread() {
   c10::setThreadName("relaxc");
   try {
-    HighPriorityStreamGuard stream(device_);
+    c10::OptionalStreamGuard stream(stream_);
     run_queue();
     wait_for_stream();
   } catch (const std::exception& error) {
@@ -239,7 +263,7 @@ void ExchangeQueue::run_thread() {
   }
   {
     std::lock_guard<std::mutex> lock(mutex_);
-    thread_ended_ = true;
+    ++ended_threads_;
   }
   completed_.notify_all();
 }
@@ -254,23 +278,31 @@ void ExchangeQueue::wait_for_stream() noexcept {
   }
 }
 
+// Whether the oldest queued work may run beside the running works. Collectives have no tags, so all workers must start
+// them in the same order. The caller holds the mutex.
+bool ExchangeQueue::may_begin(const Work& work) const {
+  return std::all_of(running_.begin(), running_.end(), [&](const auto& earlier) {
+    const bool are_ordered = work.schedule->has_collectives && earlier->schedule->has_collectives;
+    return earlier->iteration == work.iteration && (!are_ordered || earlier->launched);
+  });
+}
+
 void ExchangeQueue::run_queue() {
   for (;;) {
     std::shared_ptr<Work> work;
     {
       std::unique_lock<std::mutex> lock(mutex_);
-      work_available_.wait(lock, [&] { return stopping_ || !queued_.empty(); });
+      work_available_.wait(lock, [&] { return stopping_ || (!queued_.empty() && may_begin(*queued_.front())); });
       if (stopping_) return;
       work = queued_.front();
       queued_.pop_front();
-      current_ = work;
-      current_launched_ = false;
+      running_.push_back(work);
     }
     try {
       at::ThreadLocalStateGuard guard(work->thread_state);
       set_num_threads(work->threads);
       run_work(*work);
-      release_orphans();
+      if (tolerates_failures) release_orphans();
     } catch (const std::exception& error) {
       record_failure(*work, {work->iteration, -1, -1, error.what()});
     }
@@ -279,23 +311,23 @@ void ExchangeQueue::run_queue() {
 }
 
 void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
-  StreamEvent event;
   try {
-    event = record_event(device_);
+    std::lock_guard<std::mutex> lock(mutex_);  // another thread must not replace `last_event_` by an earlier event
+    work->finished_event = last_event_ = record_event(device_);
   } catch (const std::exception& error) {
     record_failure(*work, {work->iteration, -1, -1, error.what()});
   }
   const uint64_t launches = transport_->launches();
   {
     std::lock_guard<std::mutex> lock(mutex_);
-    current_.reset();
+    running_.erase(std::find(running_.begin(), running_.end(), work));
     work->finished_launches = last_launches_ = launches;
-    work->finished_event = last_event_ = std::move(event);
     if (failure_)
       stopping_ = true;
     else
       work->finished = !work->failure;
   }
+  work_available_.notify_all();
   completed_.notify_all();
 }
 
@@ -334,7 +366,7 @@ void ExchangeQueue::run_work(Work& work) {
   }
   const size_t depth = state.depth;
   std::set<NextPhase> in_flight;
-  std::optional<Clock::time_point> start_time;
+  bool is_in_flight = false;
   auto finish_piece = [&](size_t piece) {
     int bucket = pieces[piece].bucket;
     if (pieces[piece].transient.defined() || state.on_host[piece].defined()) state.finished.push_back(piece);
@@ -347,8 +379,7 @@ void ExchangeQueue::run_work(Work& work) {
     run_phase(state, piece);
     const size_t phase = state.next_phase[piece];
     if (phase >= pieces[piece].steps()) return finish_piece(piece);
-    const bool is_collective = pieces[piece].is_all_reduce() && !pieces[piece].hosts;
-    const bool only_waits = is_collective || (is_ordered_ && pieces[piece].is_on_host());
+    const bool only_waits = pieces[piece].is_collective() || (is_ordered_ && pieces[piece].is_on_host());
     in_flight.insert({only_waits ? last_slot : piece + phase * depth, phase, piece});
   };
   size_t started = 0;  // the number of started pieces, which is also the slot of the next piece
@@ -363,9 +394,10 @@ void ExchangeQueue::run_work(Work& work) {
         wait_ready(work, pieces[started].bucket);
         if (started == 0) ++counters.exchanges;  // now, so that a caller who sees the result also sees the count
         advance(started++);
-        if (!start_time) start_time = Clock::now();  // not earlier, since the first piece may have waited for the GPU
+        // The time counts only from now on, since the first piece may have waited for the GPU.
+        if (!std::exchange(is_in_flight, true)) count_in_flight(1);
       } else {
-        if (is_ordered_ && in_flight.begin()->slot == last_slot) mark_launched();
+        if (in_flight.begin()->slot == last_slot) mark_launched(work);
         advance(in_flight.extract(in_flight.begin()).value().piece);
       }
     }
@@ -375,7 +407,16 @@ void ExchangeQueue::run_work(Work& work) {
   } catch (const std::exception& error) {
     fail(state, error.what());
   }
-  if (start_time) counters.exchange_ns += nanoseconds_since(*start_time);
+  if (is_in_flight) count_in_flight(-1);
+}
+
+// Changes the number of works in flight. A time in which several works are in flight counts once.
+void ExchangeQueue::count_in_flight(int change) {
+  std::lock_guard<std::mutex> lock(mutex_);
+  const Clock::time_point now = Clock::now();
+  if (in_flight_ > 0) counters.exchange_ns += std::chrono::nanoseconds(now - counted_until_).count();
+  counted_until_ = now;
+  in_flight_ += change;
 }
 
 bool ExchangeQueue::is_ready(const Work& work, int bucket) const {
@@ -385,10 +426,10 @@ bool ExchangeQueue::is_ready(const Work& work, int bucket) const {
 
 void ExchangeQueue::wait_ready(Work& work, int bucket) {
   std::unique_lock<std::mutex> lock(mutex_);
-  awaited_bucket_ = bucket;
+  work.awaited_bucket = bucket;
   if (is_ordered_ && !work.ready[bucket]) completed_.notify_all();  // for wait_launched()
   work_available_.wait(lock, [&] { return stopping_ || work.ready[bucket]; });
-  awaited_bucket_ = -1;
+  work.awaited_bucket = -1;
   if (stopping_) throw std::runtime_error("stopped");
   const StreamEvent event = work.ready_events[bucket];
   lock.unlock();
@@ -411,20 +452,18 @@ void ExchangeQueue::run_phase(WorkState& state, size_t index) {
       else
         post_receives_ahead(state, index);
     }
-    const bool allocates = state.on_host[index].defined() && piece.transient.defined();
-    if (allocates) allocate_memory(piece.transient);
-    for (const Action& action : piece.phases[phase]) run_action(state, index, action);
-    if (allocates) release_memory(piece.transient);
+    run_actions(state, index, piece.phases[phase]);
     if (is_ordered_ && phase + 1 < piece.phases.size()) post_receives(state, index, piece.phases[phase + 1]);
   }
   transport_->end_group();
 }
 
-void ExchangeQueue::mark_launched() {
+void ExchangeQueue::mark_launched(Work& work) {
   {
     std::lock_guard<std::mutex> lock(mutex_);
-    current_launched_ = true;
+    if (std::exchange(work.launched, true)) return;
   }
+  work_available_.notify_all();
   completed_.notify_all();
 }
 

@@ -1,6 +1,12 @@
-// A queue of exchanges, and the thread that runs them one by one. All workers must push them in the same order.
+// A queue of exchanges, and the threads that run them. All workers must push the exchanges in the same order.
+//
+// One thread runs the exchanges one by one, unless the queue is `concurrent`. Then each exchange of an iteration has a
+// thread of its own, so these exchanges wait for the link's latency together. They begin when the exchanges of earlier
+// iterations have finished, since they may use the same residuals. The oldest exchange never waits for a later one, so
+// the threads can't deadlock.
 #pragma once
 #include <atomic>
+#include <chrono>
 #include <condition_variable>
 #include <cstdint>
 #include <deque>
@@ -31,7 +37,7 @@ class ExchangeQueue {
   explicit ExchangeQueue(std::unique_ptr<Transport> transport, c10::Device device = c10::DeviceType::CPU);
   ~ExchangeQueue();
   void start();
-  void stop();  // aborts the exchanges in flight, joins the thread, and closes the connections
+  void stop();  // aborts the exchanges in flight, joins the threads, and closes the connections
   // Makes all exchanges fail, and waits up to a few seconds until their kernels on the device have ended. The training
   // loop may then write and free its gradients. Does nothing if the queue tolerates failures.
   void give_up();
@@ -58,14 +64,14 @@ class ExchangeQueue {
   void stream_wait_finished(const Work& work) const;
   void stream_wait_idle() const;
 
-  // The peer of the message that the thread waits for, or has waited for last. -1 stands for all workers.
-  int awaited_peer() const { return awaited_peer_; }
+  // The peer that the oldest waiting exchange waits for, or else the peer of the last wait. -1 stands for all workers.
+  int awaited_peer() const;
 
   std::optional<Failure> failure() const;
   std::optional<Failure> failure_of(const Work& work) const;  // if the queue tolerates failures
 
   // Whether this process was forked from the process that made the queue, as a DataLoader's worker is. A forked process
-  // lacks the exchange thread, so it must neither wait for the queue nor destroy it.
+  // lacks the exchange threads, so it must neither wait for the queue nor destroy it.
   bool is_forked() const;
 
   void run_timed(const std::function<void()>& kernels);  // runs `kernels`, and adds their time to kernel_ns
@@ -83,19 +89,26 @@ class ExchangeQueue {
   uint64_t window = 0;
   // If true, a failed exchange does not stop the queue. Asynchronous exchanges set it, since they may be dropped.
   bool tolerates_failures = false;
+  // If true, the exchanges of an iteration must have different tags, and must write different memory. The setting has
+  // no effect with `tolerates_failures`, or with NCCL, which sends one group of messages at a time.
+  bool concurrent = false;
 
  private:
   struct WorkState;
 
-  // The loops of the thread, and its failures (exchange_queue.cpp).
+  // The loops of a thread, and its failures (exchange_queue.cpp).
   void interrupt();
+  bool needs_thread(const Work& work) const;
+  void add_thread();
   void run_thread();
+  bool may_begin(const Work& work) const;
   void run_queue();
   size_t depth_of(const std::vector<Piece>& pieces) const;
   void run_work(Work& work);
   void run_phase(WorkState& state, size_t piece);
   void wait_ready(Work& work, int bucket);
-  void mark_launched();
+  void count_in_flight(int change);
+  void mark_launched(Work& work);
   void mark_complete(Work& work, int bucket);
   void wait_for_stream() noexcept;
   void finish(const std::shared_ptr<Work>& work);
@@ -104,6 +117,7 @@ class ExchangeQueue {
   void fail_all(uint64_t iteration, int bucket, const std::string& what);
 
   // The actions of a phase (queue_actions.cpp).
+  void run_actions(WorkState& state, size_t piece, const Phase& phase);
   void run_action(WorkState& state, size_t piece, const Action& action);
   void add_parts(WorkState& state, size_t piece, const Action& action);
   void run_call(WorkState& state, size_t piece, const Action& action);
@@ -141,28 +155,29 @@ class ExchangeQueue {
 
   std::unique_ptr<Transport> transport_;  // null after stop()
   const bool is_ordered_;                 // the transport matches messages by their order
-  std::atomic<int> awaited_peer_{-1};
   const int pid_;
   const c10::Device device_;
+  const std::optional<c10::Stream> stream_;  // all threads use it, so it orders the kernels of consecutive exchanges
+  std::mutex transient_mutex_;               // held while a piece that Gloo sends has Piece::transient on the device
   // The requests of failed exchanges, which keep their buffers alive. Gloo can't cancel a message, and its connection
-  // hangs for ever if the buffer of a message has been freed. Only the exchange thread uses these two members.
+  // hangs for ever if the buffer of a message has been freed. A queue with orphans has only one thread.
   std::vector<std::unique_ptr<Request>> orphaned_requests_;
   uint64_t works_since_failure_ = 0;
 
   mutable std::mutex mutex_;  // guards all members below
-  std::condition_variable work_available_;     // the thread waits here
+  std::condition_variable work_available_;     // the queue's threads wait here
   mutable std::condition_variable completed_;  // other threads wait here
   std::deque<std::shared_ptr<Work>> queued_;
-  std::shared_ptr<Work> current_;
-  bool current_launched_ = false;        // `current_` has no more messages to start on the device
-  int awaited_bucket_ = -1;              // the thread waits until this bucket is ready
-  Request* awaited_request_ = nullptr;
-  StreamEvent last_event_;               // recorded when the last work finished
-  uint64_t last_launches_ = 0;           // Transport::launches() at that time
+  std::vector<std::shared_ptr<Work>> running_;  // from the oldest to the newest
+  int last_awaited_peer_ = -1;
+  int in_flight_ = 0;                                    // the running works that have started a piece
+  std::chrono::steady_clock::time_point counted_until_;  // Counters::exchange_ns includes the time until then
+  StreamEvent last_event_;                               // recorded when the last work finished
+  uint64_t last_launches_ = 0;                           // Transport::launches() at that time
   std::optional<Failure> failure_;
   bool stopping_ = false;
-  bool thread_ended_ = false;  // the thread has ended, and its stream is idle
-  std::thread thread_;
+  std::vector<std::thread> threads_;
+  size_t ended_threads_ = 0;  // a thread ends when its kernels on the device have ended
 };
 
 }  // namespace relaxc

@@ -34,7 +34,8 @@ struct Action {
   std::vector<int> inputs;           // the buffers that `add` adds
 };
 
-// The actions of a phase wait only for messages that other workers have sent in the previous phase.
+// The actions of a phase wait only for messages that other workers have sent in the previous phase. These waits are
+// the first actions of the phase.
 using Phase = std::vector<Action>;
 
 // The ranks of the processes, in a run where each host acts as one worker (relaxc/plan/schedule/hosts_as_workers.py).
@@ -57,9 +58,11 @@ struct Piece {
   // copy. It is empty if the buffers never need a copy.
   std::vector<std::pair<int64_t, int64_t>> staging = {};
   uint64_t bytes = 0;  // the bytes of the piece's encoded elements, which are equal on all workers
+  int tag = 0;         // tells the messages of an all-reduce among hosts from those of other pieces
   std::shared_ptr<const Hosts> hosts = nullptr;  // set for an all-reduce among hosts (sum_of_hosts.cpp)
 
   bool is_all_reduce() const { return phases.empty(); }
+  bool is_collective() const { return is_all_reduce() && !hosts; }  // the transport sums it, without tags
   bool is_on_host() const { return !buffers.empty() && buffers.front().is_cpu(); }
   size_t steps() const { return hosts ? 4 : is_all_reduce() ? 2 : phases.size(); }  // an all-reduce: start, wait
 };
@@ -67,6 +70,7 @@ struct Piece {
 struct ExchangeSchedule {
   std::vector<Piece> pieces;  // in the order of their buckets
   size_t buckets = 0;
+  bool has_collectives = false;
 };
 
 }  // namespace relaxc

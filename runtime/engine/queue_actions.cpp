@@ -4,11 +4,30 @@
 #include <ATen/record_function.h>
 
 #include <chrono>
+#include <mutex>
 #include <utility>
 
 #include "engine/work_state.h"
+#include "kernels/on_demand.h"
 
 namespace relaxc {
+
+// If Gloo sends for a GPU, the threads take turns with Piece::transient, so that only one piece has this memory. A
+// thread takes its turn after its messages have arrived, since it must not keep another exchange from sending.
+void ExchangeQueue::run_actions(WorkState& state, size_t index, const Phase& phase) {
+  const at::Tensor& transient = state.pieces()[index].transient;
+  const bool allocates = state.on_host[index].defined() && transient.defined();
+  std::unique_lock<std::mutex> turn(transient_mutex_, std::defer_lock);
+  for (const Action& action : phase) {
+    const bool waits = action.kind == Kind::receive || action.kind == Kind::receive_resent;
+    if (allocates && !waits && !turn.owns_lock()) {
+      turn.lock();
+      allocate_memory(transient);
+    }
+    run_action(state, index, action);
+  }
+  if (turn.owns_lock()) release_memory(transient);
+}
 
 void ExchangeQueue::run_action(WorkState& state, size_t index, const Action& action) {
   const Piece& piece = state.pieces()[index];

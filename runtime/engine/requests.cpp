@@ -67,24 +67,25 @@ void ExchangeQueue::wait_sends(WorkState& state, int bucket) {
 }
 
 // Waits until the request is complete. Throws if stop() or abort() is called meanwhile, since they abort
-// `awaited_request_`. An all-reduce can't be aborted, so the wait also checks for these calls every `slice_ms`.
+// Work::awaited_request. An all-reduce can't be aborted, so the wait also checks for these calls every `slice_ms`.
 void ExchangeQueue::wait_request(WorkState& state, Request& request, int bucket, int peer) {
   constexpr int slice_ms = 100;
   state.bucket = bucket;
   state.peer = peer;
-  awaited_peer_ = is_ordered_ ? -1 : peer;  // NCCL waits for all peers of a group at once
   struct Reset {
     ExchangeQueue& queue;
+    Work& work;
     ~Reset() {
       std::lock_guard<std::mutex> lock(queue.mutex_);
-      queue.awaited_request_ = nullptr;
+      work.awaited_request = nullptr;
     }
-  } reset{*this};
+  } reset{*this, state.work};
   do {
     std::lock_guard<std::mutex> lock(mutex_);
     if (stopping_) throw std::runtime_error("stopped");
     if (state.work.aborted) throw std::runtime_error("aborted");
-    awaited_request_ = &request;
+    state.work.awaited_request = &request;
+    state.work.awaited_peer = last_awaited_peer_ = is_ordered_ ? -1 : peer;  // NCCL waits for a whole group at once
   } while (!request.wait(slice_ms));
 }
 

@@ -21,7 +21,7 @@ void ExchangeQueue::sum_of_hosts(WorkState& state, size_t index, size_t phase) {
 
   constexpr int last_tag = (1 << 20) - 1;  // the tags of other messages count up from 0
   Action tagged{Kind::send, nullptr};
-  tagged.tag = last_tag - 3 * piece.bucket - static_cast<int>(phase);
+  tagged.tag = last_tag - 3 * piece.tag - static_cast<int>(phase);
   const int tag = tag_of(state, tagged), leader = hosts.local.front();
   auto send = [&](const at::Tensor& values, int peer) {
     counters.bytes_sent += values.nbytes();

@@ -12,6 +12,7 @@
 
 #include "engine/exchange_schedule.h"
 #include "kernels/streams.h"
+#include "transport/transport.h"
 
 namespace relaxc {
 
@@ -49,8 +50,12 @@ class Work {
   StreamEvent finished_event;
   std::vector<uint64_t> complete_launches;  // for each bucket, Transport::launches() when it became complete
   uint64_t finished_launches = 0;
-  bool aborted = false;             // by ExchangeQueue::abort(), at any time
-  std::optional<Failure> failure;   // set only if the queue tolerates failures
+  bool launched = false;               // all collectives have started, and with NCCL all messages on the device
+  int awaited_bucket = -1;             // the work's thread waits until this bucket is ready
+  Request* awaited_request = nullptr;  // or until this request is complete
+  int awaited_peer = -1;               // the peer of that request
+  bool aborted = false;                // by ExchangeQueue::abort(), at any time
+  std::optional<Failure> failure;      // set only if the queue tolerates failures
 };
 
 }  // namespace relaxc

@@ -1,4 +1,4 @@
-// The state that the exchange thread keeps while it runs one Work.
+// The state that an exchange thread keeps while it runs one Work.
 #pragma once
 #include <cstddef>
 #include <deque>

@@ -38,16 +38,11 @@ inline void host_wait(const StreamEvent& event) {
   if (event) event->synchronize();
 }
 
-// Gives the calling thread a stream of high priority, since its work is short, and the training loop waits for it.
-class HighPriorityStreamGuard {
- public:
-  explicit HighPriorityStreamGuard(c10::Device device) {
-    if (is_asynchronous(device))
-      guard_.emplace(c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, true));
-  }
-
- private:
-  std::optional<c10::StreamGuard> guard_;
-};
+// Returns a stream for exchanges, or none on the CPU. It has a high priority, since its work is short, and the training
+// loop waits for it.
+inline std::optional<c10::Stream> high_priority_stream(c10::Device device) {
+  if (!is_asynchronous(device)) return std::nullopt;
+  return c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, true);
+}
 
 }  // namespace relaxc

@@ -63,7 +63,7 @@ def over_nccl(rank: int, workers: int, spec: str) -> tuple[list[bytes], gpu.Coun
         return train(rank, workers, spec, str(device), SHAPES), counts
 
 
-@pytest.mark.parametrize("name", ["stochastic, late", "dct", "dense"])
+@pytest.mark.parametrize("name", ["stochastic, late", "dct", "dense", "three exchanges"])
 def test_over_nccl(name: str, pool: Pool) -> None:
     """Routes and codecs that no spec of the library has. A sum of more than two floats has no fixed order."""
     workers = 2 if name == "dense" else 3

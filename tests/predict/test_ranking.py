@@ -165,9 +165,10 @@ def test_the_long_runs_with_4_workers_do_not_raise_the_efficiency_of_a_low_rank_
     assert basis.fewest_workers == 16
 
 
-def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
-    manifest = manifest_of("relax with late_updates")
-    assert predict_plan("", manifest, target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
+@pytest.mark.parametrize("spec", ["relax with late_updates", "late_updates"])
+def test_a_step_takes_three_delays_however_many_exchanges_it_starts(spec: str) -> None:
+    """The whole spec has two further exchanges for the vocabulary."""
+    assert predict_plan("", manifest_of(spec), target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
 
 
 def test_a_large_model_is_predicted_with_few_pieces() -> None:

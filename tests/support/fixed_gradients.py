@@ -10,6 +10,18 @@ from torch import nn
 
 import relaxc
 
+THREE_EXCHANGES = """
+algorithm two_late { state size = 0  step
+  let own = weight  let average = mean(own, compress = 4bit)
+  after 1 { weight += (average - own) / (2 + size) }
+  let usual = mean(abs(own), compress = 8bit, feedback = none)
+  after 1 { size = usual } }
+algorithm gossip { step  let own = weight  let mixed = mix(own, ring, compress = 8bit)
+  after 1 { weight += (mixed - own) / 2 } }
+relax with gossip for ndim < 2
+relax with two_late
+"""
+"""Each step starts three delayed exchanges: one for the vectors, and two for the matrices."""
 SPECS = {
     "bytegrad": "relax gradients { compress = 8bit }",
     "choco": "relax with choco { compress = topk(10%), gamma = 0.3 }",
@@ -21,6 +33,7 @@ SPECS = {
     "modulo": "relax weights { compress = modulo(8bit) }",
     "asynchronous": "algorithm a { step  let q = encode(weight, 8bit)  let own = decode(q)  let heard = mix(q, ring)\n"
     "  after async(max = 1) { weight += (heard - own) / 2 } }\nrelax with a",
+    "three exchanges": THREE_EXCHANGES,
     "dense": "relax gradients",
     "lent": "relax weights",
     "three_bits": "three_bits",

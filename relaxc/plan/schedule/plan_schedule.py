@@ -38,9 +38,9 @@ class ScheduledBucket:
         manifest: Manifest,
         workers: int,
         rank: int,
-        first_tags: Sequence[int],
+        first_tag: int,
     ) -> None:
-        """`first_tags` has the tag of the first message of each transfer."""
+        """The messages of the transfers get consecutive tags, from `first_tag` on."""
         self.index = index
         self.program = program
         self.workers = workers
@@ -51,12 +51,17 @@ class ScheduledBucket:
         self.parameters = bucket.parameters
         self.members = tuple(parameters[p] for p in bucket.parameters)
         self._manifest = manifest
-        self._first_tags = first_tags
         self._first_peers = [
             PeerSchedule(t.exchange, workers, rank, manifest.seed).peers_at(0) for t in program.transfers
         ]
-        self.first_round = tuple(self._schedule(n, program.transfers[n], p) for n, p in enumerate(self._first_peers))
+        self._first_tags = [first_tag]
+        self.first_round: list[TransferSchedule] = []
         """The schedule of each transfer with the peers of its first round."""
+        for number, peers in enumerate(self._first_peers):
+            self.first_round.append(self._schedule(number, program.transfers[number], peers))
+            self._first_tags.append(self.first_round[-1].next_tag)
+        self.next_tag = self._first_tags[-1]
+        """The first tag for the next bucket."""
 
     @property
     def holds_gradients(self) -> bool:
@@ -139,20 +144,17 @@ def schedule_plan(
         ModelError: RX0401, if no statement governs a parameter.
     """
     manifest, bodies = with_grown_buckets(manifest, parameters, workers), govern(manifest, parameters)
-    next_tags: dict[Hashable, int] = {}
 
     def scheduled(
         buckets: Sequence[Bucket], programs: Sequence[ProgramPlan | None], first: int
     ) -> Iterator[ScheduledBucket]:
         programs = [program and on_routes(program, workers) for program in programs]
+        tag = 0  # Any transfers of these buckets may be in flight together, so they need different tags.
         for index, bucket in enumerate(buckets, first):
             program = programs[bucket.body]
             assert program is not None
-            # Buckets that may be sent in one job need different tags. All buckets of gradients are one job.
-            jobs = [None if t.is_gradient_exchange else (bucket.body, n) for n, t in enumerate(program.transfers)]
-            tags = [next_tags.get(job, 0) for job in jobs]
-            result = ScheduledBucket(index, bucket, program, parts or parameters, manifest, workers, rank, tags)
-            next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
+            result = ScheduledBucket(index, bucket, program, parts or parameters, manifest, workers, rank, tag)
+            tag = result.next_tag
             yield result
 
     gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)

@@ -413,7 +413,7 @@ class TransferSchedule:
     sent_bytes: int
     """The bytes that leave this worker each time. An all-reduce sends 2 (n - 1) / n of its buffer."""
     next_tag: int
-    """The first tag for the next bucket."""
+    """The first tag for the next transfer. An all-reduce has the one tag below it."""
 
 
 def schedule_transfer(
@@ -470,7 +470,7 @@ def schedule_sum(
     size = item_bytes * elements
     sent = 2 * (workers - 1) * size // workers
     if not (avoids_rings and workers > 1 and size > 0):
-        return TransferSchedule((), (), (), size, sent, first_tag)
+        return TransferSchedule((), (), (), size, sent, first_tag + 1)
     direct = direct_sum_piece(elements, item_bytes, workers, rank, first_tag, bucket)
     return TransferSchedule((direct,), (), (), 0, sent, first_tag + DIRECT_SUM_TAGS)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Generator, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -214,6 +214,7 @@ def _bytes_of_an_element(layout: Layout) -> float:
 class MessageRun(NamedTuple):
     """Messages with the same tag that follow one another on a link."""
 
+    work: Work
     tag: Hashable
     within_host: bool
     sizes: list[int]
@@ -240,8 +241,9 @@ class Links:
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
         """When the messages with a tag were sent. The key is True within the host, and False between hosts."""
         self._out_free: dict[bool, float] = defaultdict(float)
-        self._in_free: dict[bool, float] = defaultdict(float)
-        """When the links are free."""
+        self._in_free: dict[tuple[Work, bool], float] = defaultdict(float)
+        """When the links are free. Concurrent exchanges don't ask for their messages in the order of arrival, so each
+        has its own time for the incoming link. They already share the outgoing links of the peers."""
         self._all_reduce_ends = 0.0, 0.0
         """When the last two all-reduces end. Gloo runs two at a time."""
 
@@ -265,7 +267,7 @@ class Links:
         latency, seconds = self._cost(run, sharing)
         free = max(self._simulator.now, self._out_free[run.within_host])
         start = max(free, exchange_start + latency)
-        self._out_free[run.within_host] = self._sent[run.tag][run.within_host] = end = start + seconds
+        self._out_free[run.within_host] = self._sent[run.work, run.tag][run.within_host] = end = start + seconds
         if start > free:
             self._simulator.spans.append(Activity("latency", free, start, "latency", run.bucket))
         self._simulator.spans.append(Activity("link", start, end, f"{sum(run.sizes)} bytes sent", run.bucket))
@@ -274,9 +276,9 @@ class Links:
     def receive(self, run: MessageRun, sharing: float) -> SimulatedEvent:
         """Return an event that happens when all messages have arrived."""
         latency, seconds = self._cost(run, sharing)
-        own = self._sent[run.tag]
+        own = self._sent[run.work, run.tag]
         sent = own.get(run.within_host, max(own.values(), default=self._simulator.now))
-        self._in_free[run.within_host] = end = max(sent, self._in_free[run.within_host] + seconds)
+        self._in_free[run.work, run.within_host] = end = max(sent, self._in_free[run.work, run.within_host] + seconds)
         if end > sent + SAME_TIME:  # the link to this worker is slower or busier than the link from it
             self._simulator.spans.append(Activity("link", sent, end, f"{sum(run.sizes)} bytes received", run.bucket))
         self._simulator.spans.append(Activity("latency", end, end + latency, "latency", run.bucket))
@@ -350,30 +352,31 @@ class Work:
 
 
 class Queue:
-    """Executes work in the order in which it is added."""
+    """Executes work in the order in which it is added. The works of one iteration run at the same time."""
 
     def __init__(self, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
         self._simulator = simulator
         self._links = links
         self._costs = costs
-        self._waiting: deque[Work] = deque()
-        self._added = SimulatedEvent()
-        simulator.start(self._run())
+        self._iteration: int | None = None
+        self._latest: list[Work] = []
+        """The works of `_iteration`."""
+        self._earlier: list[Work] = []
+        """The works that `_latest` waits for."""
 
-    def push(self, work: Work) -> None:
-        self._waiting.append(work)
-        self._simulator.set(self._added)
+    def push(self, work: Work, iteration: int | None = None) -> None:
+        """Add a work. Without an `iteration`, it runs alone."""
+        if iteration is None or iteration != self._iteration:
+            self._iteration, self._earlier, self._latest = iteration, self._latest, []
+        self._latest.append(work)
+        self._simulator.start(self._run(work, self._earlier))
 
-    def _run(self) -> Thread:
-        while True:
-            while not self._waiting:
-                self._added = SimulatedEvent()
-                yield self._added
-            work = self._waiting.popleft()
-            yield from _Execution(work, self._simulator, self._links, self._costs).run()
-            for event in work.completed.values():
-                self._simulator.set(event)
-            self._simulator.set(work.all_completed)
+    def _run(self, work: Work, earlier: Sequence[Work]) -> Thread:
+        yield from (each.all_completed for each in earlier)
+        yield from _Execution(work, self._simulator, self._links, self._costs).run()
+        for event in work.completed.values():
+            self._simulator.set(event)
+        self._simulator.set(work.all_completed)
 
 
 class _Execution:
@@ -448,7 +451,7 @@ class _Execution:
                 yield from self._kernels(queued, alike)
             elif kind in (ActionKind.SEND, ActionKind.RECEIVE):
                 sizes = [piece.buffers[action.buffer] for action in alike]
-                run = MessageRun((self, index, tag), within_host, sizes, queued.bucket)
+                run = MessageRun(self._work, (index, tag), within_host, sizes, queued.bucket)
                 if kind == ActionKind.SEND:
                     self._links.send(run, shared.out, self._start_time)
                 else:

@@ -248,7 +248,7 @@ class Programs:
         for bucket in buckets:
             self._in_flight[bucket.index, index].append(work)
         if not transfer.asynchronous:
-            self._queue.push(work)
+            self._queue.push(work, group.t)
             return work
         exchange = group.async_exchanges[transfer.block]
         assert exchange.in_flight is not None

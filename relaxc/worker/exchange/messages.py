@@ -108,7 +108,7 @@ def runtime_piece(
 def sum_piece(bucket: int, schedule: TransferSchedule, values: torch.Tensor) -> native.Piece:
     """Make the runtime's Piece of an uncompressed sum."""
     if not schedule.pieces:
-        return native.Piece(bucket, sum=values)
+        return native.Piece(bucket, sum=values, tag=schedule.next_tag - 1)
     piece = schedule.pieces[0]
     memory = torch.empty(piece.areas[Area.HOST], dtype=torch.uint8, device=CPU)  # NCCL never touches these pages.
     phases = [[_action(action) for action in phase] for phase in piece.phases]

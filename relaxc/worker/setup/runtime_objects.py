@@ -37,10 +37,12 @@ def make_engine(
     channel: native.Channel,
     tolerates_failures: bool = False,
     hosts: Placement | None = None,
+    concurrent: bool = False,
 ) -> native.Engine:
     """Make an engine of the C++ runtime. It runs kernels, and its thread runs exchanges over `channel`.
 
-    The workers are the `hosts`, or else the processes of `groups`.
+    The workers are the `hosts`, or else the processes of `groups`. With `concurrent`, the exchanges of an iteration
+    run at the same time, each on its own thread.
     """
     kernels = checked.kernels
     rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.index, hosts.count)
@@ -53,6 +55,7 @@ def make_engine(
         failures,
         tolerates_failures,
         kernels.device_library,
+        concurrent,
     )
     if hosts is not None:
         engine.set_hosts(hosts.leaders, hosts.local, hosts.rank)
@@ -88,7 +91,7 @@ def make_programs(
     rank = scheduled.schedule.rank
     workers = scheduled.schedule.workers
     training = checked.training
-    engine = make_engine(checked, groups, failures, channel, hosts=scheduled.worker_hosts)
+    engine = make_engine(checked, groups, failures, channel, hosts=scheduled.worker_hosts, concurrent=True)
     transfers = TransferCache(engine, scheduled.worker_hosts)
     buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
     for bucket in scheduled.schedule.program_buckets:

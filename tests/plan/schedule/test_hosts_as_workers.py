@@ -42,6 +42,12 @@ def test_a_host_sends_the_bytes_of_one_worker(spec: str, hosts: int, per_host: i
     assert between_hosts(per_host) == between_hosts(1) > 0
 
 
+def test_all_messages_that_may_be_in_flight_together_have_different_tags() -> None:
+    """The spec has two statements, and the first has two exchanges."""
+    sent = messages('relax with late_vocabulary for "a"\nrelax with late_updates', 3, 2, ActionKind.SEND)
+    assert set(Counter((sender, receiver, tag) for sender, receiver, _, tag, _ in sent.elements()).values()) == {1}
+
+
 def test_the_memory_of_a_follower_includes_the_messages_that_it_encodes() -> None:
     """Among three hosts, a leader receives the results into the memory of its messages. A follower keeps both."""
     manifest = manifest_of("late_updates")

@@ -70,7 +70,7 @@ def test_uncompressed_values_are_all_reduced_in_the_type_of_the_arithmetic() -> 
     half = [Parameter(0, "a", (10,), "bf16")]
     dense = by_hand.transfer(by_hand.exchange("sum"))
     one, two = (schedule_transfer(dense, half, 0, workers, 0, PIECE_BYTES, first_tag=3) for workers in (1, 2))
-    assert (two.pieces, two.dense_bytes, two.sent_bytes, two.next_tag) == ((), 40, 40, 3)
+    assert (two.pieces, two.dense_bytes, two.sent_bytes, two.next_tag) == ((), 40, 40, 4)
     assert one.sent_bytes == 0
 
 

@@ -206,6 +206,19 @@ def test_each_message_has_a_latency() -> None:
     assert slow.iteration - free.iteration == near(0.75)
 
 
+@pytest.mark.parametrize("exchanges", [1, 2, 3])
+def test_the_exchanges_of_a_step_share_the_latency_and_the_bandwidth(exchanges: int) -> None:
+    """Each exchange has a part of the same three parameters, whose bytes take 0.6 s."""
+    statement = "relax with a for numel >= {}\n"
+    statements = "".join(statement.format(MILLION + n) for n in range(exchanges - 1, -1, -1))
+    manifest = manifest_of(
+        "algorithm a { step  weight = mean(weight, compress = bf16, feedback = none) }\n" + statements
+    )
+    profile = profile_of([MILLION, MILLION + 1, MILLION + 2])
+    # the receiver's notice, and then the message
+    assert predict(manifest, profile, network_with(EACH, 0.25), 2).exposed == near(2 * 0.25 + 0.6)
+
+
 def test_workers_of_a_host_share_its_link() -> None:
     mix = manifest_of("algorithm m() { weight = mix(weight, ring) step } relax with m")
     apart = predict(mix, profile_of([MILLION], 0.0, 0.0), network_with(EACH), 8)

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from cases import all_cases, pairs, with_worker_counts
 from extremes import EXTREMES
+from fixed_gradients import THREE_EXCHANGES
 from pool import Pool, WorkerError
 from verified_programs import to_program
 
@@ -151,6 +152,7 @@ algorithm two { step
   every 4 { let b = mix(weight, complete, compress = bf16)  after 2 { weight = (3 * weight + b) / 4 } } }
 relax with two
 """,
+    "three exchanges": THREE_EXCHANGES,
     "nested": """
 algorithm nested { state best = weight  step
   every 2 { weight = mix(weight, ring)  every 2 { best = mean(weight, compress = 8bit)  weight = best } } }
