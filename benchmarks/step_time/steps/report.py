@@ -8,8 +8,8 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from relaxc.predict.efficiency import measured, shipped
 
-SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
-LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
+SCRIPTS = ("links", "latency", "link_limit", "tracing", "processor_time", "overhead")
+LINKS, LATENCY, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 ALONE, SPECS = "no exchange", ("four_bits", "late_updates")
 LANGUAGE_MODELS = tuple(task.name for task in ORDINARY if type(task.problem) is PretrainedLanguage)
 
@@ -23,6 +23,14 @@ def links() -> str:
     header = ["seconds of a step", ALONE, "DDP", *(f"`{spec}`" for spec in SPECS)]
     rows = ([_cluster(row), *(f"{median(row[name]):.2f}" for name in (ALONE, "DDP", *SPECS))] for row in LINKS.rows())
     return table(header, rows)
+
+
+def latency() -> str:
+    def cells(row: Row) -> list[str]:
+        step, without = row["late_updates"], row["without the vocabulary"]
+        return [_cluster(row), f"{step:.2f} s", f"{without:.2f} s", f"{step / without:.2f}"]
+
+    return table(["cluster", "`late_updates`", "without the vocabulary's line", "ratio"], map(cells, LATENCY.rows()))
 
 
 def _relative_time_to_loss(row: Row, spec: str) -> float:
@@ -85,6 +93,6 @@ def processor_time() -> str:
     return table(["exchange", "added processor time", "relative to DDP"], [ddp, *rows])
 
 
-TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, overhead)}
+TEXTS = {text.__name__: text for text in (links, latency, link_limit, tracing, processor_time, overhead)}
 SOURCES = {name: Results.of_scripts(__file__, name) for name in SCRIPTS}
 PLOTS = {}
