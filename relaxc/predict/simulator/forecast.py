@@ -209,14 +209,18 @@ def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) 
 
 
 def _with_host_mean(profile: Profile, network: Network) -> Profile:
-    """Return the profile with the mean of the gradients within a host, which takes no time if `inner` is unknown."""
-    each = 0.0 if network.inner is None else network.inner.each
-    seconds = each * ddp_bytes(parameters_of(profile), network.per_host)
-    if seconds <= profile.backward:  # it overlaps with the backward pass
+    """Return the profile with the mean of the gradients within a host, which takes no time if `inner` is unknown.
+
+    The gradients are averaged in the order in which they become ready, so the last mean follows the backward pass.
+    """
+    if network.inner is None:
         return profile
-    late = seconds - profile.backward
-    times = (replace(p, ready=p.ready and p.ready + late * p.ready / profile.backward) for p in profile.parameters)
-    return replace(profile, backward=seconds, parameters=tuple(times))
+    parameters, times = parameters_of(profile), list(profile.parameters)
+    end = 0.0
+    for ready, index in sorted((_ready(profile, [index]), index) for index in range(len(times))):
+        end = max(end, ready) + network.inner.each * ddp_bytes([parameters[index]], network.per_host)
+        times[index] = replace(times[index], ready=end)
+    return replace(profile, backward=max(profile.backward, end), parameters=tuple(times))
 
 
 class _Iterations(NamedTuple):

@@ -234,6 +234,12 @@ def test_the_mean_within_a_host_takes_time_on_a_slow_inner_link() -> None:
     assert predict(manifest, profile, network, 4).iteration == near(0.4)
 
 
+def test_only_the_mean_of_an_early_gradient_within_a_host_overlaps_with_the_backward_pass() -> None:
+    manifest, profile = manifest_of("relax gradients { compress = bf16 }"), profile_of([MILLION] * 2, ready=[2.0, 1.0])
+    network = replace(network_with(0.0), per_host=2, inner=LinearCost(0.0, EACH))
+    assert predict(manifest, profile, network, 4).exposed == near(0.4)
+
+
 def test_a_host_of_the_network_is_one_worker() -> None:
     """Two hosts with four workers each. The sum of a host is sent once, as if the host were one worker."""
     hosts = replace(network_with(EACH), per_host=4, inner=LinearCost(0.0, 0.0))
