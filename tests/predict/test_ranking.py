@@ -22,10 +22,11 @@ from relaxc.model.profile import estimated_profile, parameters_of, with_shards
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import CANDIDATES, added_kernel_seconds
 from relaxc.predict.efficiency import Efficiency, describe_bases, measured
-from relaxc.predict.network import network_from_rates
+from relaxc.predict.network import LinearCost, network_from_rates
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, predict_plan, rank
 from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.simulator.hardware import CPU
 from relaxc.predict.traffic import gpt2_parameters
 
 GPT2 = gpt2_parameters()
@@ -181,19 +182,23 @@ def test_a_large_model_is_predicted_with_few_pieces() -> None:
 
 @pytest.mark.parametrize("row", STEPS, ids=lambda row: f"{row['hosts']}x{row['per_host']}-{row['mbit']}")
 def test_predictions_hold_against_measured_steps(row: dict) -> None:
-    """The benchmark divides the model, the buckets and the link by 64. Its output layer reads the first embedding."""
+    """The benchmark divides the model, the buckets and the link by 64. Its output layer reads the first embedding.
+
+    All its processes run their kernels at the same time on two cores. These cores also carry the messages within a host.
+    """
+    per_core = row["hosts"] * row["per_host"] / 2
+    kernel, message = (LinearCost(per_core * cost.fixed, per_core * cost.each) for cost in (CPU.kernel, CPU.message))
+    processor, inner = replace(CPU, kernel=kernel, message=message), LinearCost(0.0, 2 * message.each)
     parameters = gpt2_parameters(12, 96, 50257 // 8, 1024 // 8)
     profile = estimated_profile(parameters, median(row["no exchange"]))
     network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
-    scaled = Target(profile, replace(network, per_host=row["per_host"]), row["hosts"] * row["per_host"])
+    scaled = Target(profile, replace(network, per_host=row["per_host"], inner=inner), row["hosts"] * row["per_host"])
     for name in ("DDP", "four_bits", "late_updates"):
         manifest = manifest_of(name.replace("DDP", "allreduce"))
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
         manifest = msgspec.structs.replace(manifest, **sizes)
-        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network)
-        # The prediction gives each process its own cores, but 8 processes ran their kernels on the same 2 cores.
-        is_crowded = name == "late_updates" and row["per_host"] > 1
-        assert step == pytest.approx(median(row[name]), rel=0.3 if is_crowded else 0.2), name
+        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network, processor)
+        assert step == pytest.approx(median(row[name]), rel=0.2), name
 
 
 @pytest.mark.slow
