@@ -20,7 +20,8 @@ ERROR_FACTOR, SMALLEST_LIMIT = 5, 0.5
 """With b bits, the limit for the relative error of a mean is max(ERROR_FACTOR / 2^b, SMALLEST_LIMIT). A mean that was
 lost or doubled has the relative error 1."""
 LARGEST_GROWTH = 4
-"""No element of a mean may exceed the largest element of all workers' gradients by more than this factor."""
+"""No element of a mean may exceed the largest element of all workers' gradients by more than this factor,
+times the largest scale of `equilibrate`."""
 
 
 class CheckedWorker:
@@ -54,7 +55,8 @@ class CheckedWorker:
             self._means[index] = gradient
             if index in self._rows:
                 self._samples[index] = _sample(gradient).clone()
-            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if quantizing could overflow.
+            growth = LARGEST_GROWTH * self._largest_scale(index)
+            self._peaks.append(growth * _peak(gradient))  # This is inf if quantizing could overflow.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
@@ -93,6 +95,11 @@ class CheckedWorker:
         error = float(((means * self._scales).flatten() - exact).norm())
         largest = float(_largest(list(map(_peak, self._means.values()))))
         return not (error <= self._allowed_error and largest <= self._allowed_peak)
+
+    def _largest_scale(self, index: int) -> int:
+        """Return the largest scale of a gradient. A scaled element sets the quantization step of its whole block."""
+        gradient = self._worker.connection.gradients.equilibration.gradients.get(index)
+        return 1 if gradient is None else gradient.scales.largest
 
     def _scales_of_samples(self) -> torch.Tensor:
         """Return a table of the factors by which `equilibrate` multiplies the samples in this exchange."""

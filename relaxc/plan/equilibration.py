@@ -11,16 +11,16 @@ from typing import NamedTuple
 
 from relaxc.plan.parameters import Parameter
 
-PERIOD = 15
-"""The exchanges from one measurement of the norms to the next. It is odd, so two losses that take turns both count."""
+PERIOD = 17
+"""The exchanges from one measurement of the norms to the next. It is prime, so tasks that take turns all count."""
 LARGEST_EXPONENT = 12
 """No scale of a row or a column exceeds this power of two."""
 NORM_BYTES = 8
 """The norms are summed in f64, so that the order of the additions doesn't decide a scale."""
 MEASURED_AT_ONCE = 1 << 20
 """The most elements that a worker converts to f64 at a time."""
-SMALLEST_STACKED_SIDE = 16
-"""Three dimensions are a stack of matrices only if the last two have this size. Others belong to a convolution."""
+SHORTEST_LINE = 16
+"""A shorter row or column, as in a LoRA adapter, gets no scale, since its norm would add too many bytes."""
 
 
 class Stack(NamedTuple):
@@ -31,9 +31,18 @@ class Stack(NamedTuple):
     columns: int
 
     @property
+    def measured_rows(self) -> int:
+        """The number of rows of a matrix that have a norm and a scale: all or none."""
+        return self.rows if self.columns >= SHORTEST_LINE else 0
+
+    @property
+    def measured_columns(self) -> int:
+        return self.columns if self.rows >= SHORTEST_LINE else 0
+
+    @property
     def norms(self) -> int:
-        """The number of all rows and columns."""
-        return self.matrices * (self.rows + self.columns)
+        """The number of the measured rows and columns of all matrices."""
+        return self.matrices * (self.measured_rows + self.measured_columns)
 
 
 def stack_of(parameter: Parameter) -> Stack | None:
@@ -45,6 +54,7 @@ def stack_of(parameter: Parameter) -> Stack | None:
     shape = parameter.shape if len(parameter.shape) > 1 else parameter.full_shape
     if len(shape) < 2 or not parameter.elements or parameter.dtype == "f16" or "embedding" in parameter.roles:
         return None
-    if len(shape) == 3 and min(shape[1:]) >= SMALLEST_STACKED_SIDE:
+    if len(shape) == 3 and min(shape[1:]) >= SHORTEST_LINE:  # Smaller sizes belong to a convolution.
         return Stack(*shape)
-    return Stack(1, shape[0], prod(shape[1:]))
+    stack = Stack(1, shape[0], prod(shape[1:]))
+    return stack if stack.norms else None

@@ -10,6 +10,7 @@ only operations that give the same bits on each machine.
 
 from __future__ import annotations
 
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from numpy.typing import NDArray
 from relaxc.plan.equilibration import LARGEST_EXPONENT, Stack
 
 Lines = NDArray[Any]
-"""For each matrix of a stack, a value for each of its rows, and then a value for each of its columns."""
+"""For each matrix of a stack, a value for each measured row, and then a value for each measured column."""
 
 
 class Scales:
@@ -27,7 +28,7 @@ class Scales:
     def __init__(self, stack: Stack, smallest_gap: float) -> None:
         self.stack = stack
         self._smallest_gap = smallest_gap
-        self.exponents = np.zeros((2, stack.matrices, stack.rows + stack.columns), np.int8)
+        self.exponents = np.zeros((2, stack.matrices, stack.measured_rows + stack.measured_columns), np.int8)
         """The whole state: the exponents of the scales, and the exponents that the last measurement has proposed."""
         self.exponents[1] = LARGEST_EXPONENT
 
@@ -36,9 +37,15 @@ class Scales:
         factors: Lines = 1 << self.exponents[0].astype(np.int32)
         return factors
 
-    def sides(self, lines: Lines) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Return the values of the rows and the values of the columns, as views that broadcast to the stack."""
-        return lines[:, : self.stack.rows, None], lines[:, None, self.stack.rows :]
+    @property
+    def largest(self) -> int:
+        """An upper bound for the product of a row's scale and a column's scale."""
+        return prod(int(side.max()) for side in self.sides(self.factors))
+
+    def sides(self, lines: Lines) -> list[NDArray[Any]]:
+        """Return the values of the measured rows and of the measured columns, as views that broadcast to the stack."""
+        rows = self.stack.measured_rows
+        return [side for side in (lines[:, :rows, None], lines[:, None, rows:]) if side.size]
 
     def update(self, norms: Lines) -> Lines:
         """Take a measurement: the L1 norms in f64, summed over the workers. Return where the scales have changed.
@@ -46,7 +53,8 @@ class Scales:
         A matrix whose gradient is zero or not finite keeps its state.
         """
         is_measured = np.isfinite(norms).all(axis=1) & norms.any(axis=1)
-        proposed = np.hstack([self._proposed(side) for side in np.hsplit(norms[is_measured], [self.stack.rows])])
+        sides = np.hsplit(norms[is_measured], [self.stack.measured_rows])
+        proposed = np.hstack([self._proposed(side) for side in sides])
         before = self.exponents[0].copy()
         self.exponents[:, is_measured] = np.minimum(proposed, self.exponents[1, is_measured]), proposed
         changed: Lines = self.exponents[0] != before

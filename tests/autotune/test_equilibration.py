@@ -45,3 +45,21 @@ def autotuned(rank: int, workers: int, hosts: str, is_sharded: bool) -> None:
 )
 def test_a_plan_with_scales_passes_its_trial_and_needs_no_optimizer(pool: Pool, hosts: str, is_sharded: bool) -> None:
     pool.run(autotuned, len(hosts), hosts, is_sharded)
+
+
+def with_rows_that_recover(rank: int, _workers: int) -> None:
+    """Half of the rows are weak only in the step that sets the scales."""
+    plan, draw = loops.plan(SPEC), torch.Generator().manual_seed(rank)
+    with simulated_link("ab", SLOW_LINK) as link, patch("loops.plan", return_value=plan):
+        model, plans = relaxc.DistributedDataParallel(Weights()), []
+        while plans.count("four_bits") < 12 and len(plans) < 60:
+            given = torch.randn(weak_rows.SHAPE, generator=draw)
+            given[1::2] /= 300 if plans.count("four_bits") < 2 else 1
+            model.zero_grad()
+            model({"matrix": given}).backward()
+            plans.append(link.plan)
+        assert in_order(plans) == [TORCH, "four_bits"], link.lines
+
+
+def test_the_quantization_error_of_scaled_rows_does_not_fail_the_trial(pool: Pool) -> None:
+    pool.run(with_rows_that_recover, 2)

@@ -7,13 +7,15 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
+from relaxc.plan.equilibration import PERIOD
+
 SPEC = "relax gradients { compress = 4bit, equilibrate = 32 }"
 WITHOUT_SCALES = "relax gradients { compress = 4bit, equilibrate = none }"
 SHAPE = (131, 97)
 """This matrix has several blocks of the codec. Blocks, chunks and host slices end within a row."""
 RECOVERS_AT = 8
-"""Row 1 is strong from this step on, so its scale falls in step 15."""
-STEPS = 18
+"""Row 1 is strong from this step on, so its scale falls in step PERIOD."""
+STEPS = PERIOD + 3
 PRECISE = 0.6
 """The limit for `worst_error` with scales. A scaled row may still be 4 times weaker than the strong rows."""
 
@@ -72,6 +74,7 @@ def of_each_kind() -> Weights:
         experts=torch.zeros(3, 40, 48),
         channels_last=torch.zeros(24, 8, 3, 3).to(memory_format=torch.channels_last),
         conv1d=torch.zeros(6, 8, 5),
+        short_rows=torch.zeros(40, 8),
         column_major=torch.zeros(20, 30).T,
         in_brain=torch.zeros(64, 70, dtype=torch.bfloat16),
         in_double=torch.zeros(20, 30, dtype=torch.float64),
@@ -83,11 +86,11 @@ def of_each_kind() -> Weights:
 
 
 def gradients_of_each_kind(rank: int, number: int) -> dict[str, Tensor]:
-    """In the measured steps 0 and 15, rank 0 lacks one gradient, and has another that is not finite."""
+    """In the measured steps 0 and PERIOD, rank 0 lacks one gradient, and has another that is not finite."""
     gradients = {name: gradient(rank, number, tuple(p.shape)) for name, p in of_each_kind().named_parameters()}
     if rank == 0 and number == 0:
         del gradients["experts"]
-    if rank == 0 and number == 15:
+    if rank == 0 and number == PERIOD:
         gradients["in_brain"][5, 5] = torch.inf
     return gradients
 

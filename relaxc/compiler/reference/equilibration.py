@@ -31,17 +31,17 @@ def rescaled(operation: np.ufunc, values: Array, scales: Scales, parameter: Para
 
 def measure(gradients: Array, scales: Scales, parameter: Parameter) -> Array:
     """Update the scales from the flat gradients of all workers. Return whether each element's scales have changed."""
-    magnitudes = np.zeros(prod(scales.stack))
+    stack = scales.stack
+    magnitudes = np.zeros(prod(stack))
     with np.errstate(all="ignore"):
         magnitudes[parameter.first : parameter.first + parameter.elements] = np.abs(gradients).sum(0, np.float64)
-        matrices = magnitudes.reshape(scales.stack)
-        norms = np.hstack([matrices.sum(2), matrices.sum(1)])
-    in_rows, in_columns = _by_element(scales.update(norms), scales, parameter)
-    changed: Array = in_rows | in_columns
+        matrices = magnitudes.reshape(stack)
+        norms = np.hstack([matrices.sum(2)[:, : stack.measured_rows], matrices.sum(1)[:, : stack.measured_columns]])
+    changed: Array = np.any(_by_element(scales.update(norms), scales, parameter), axis=0)
     return changed
 
 
 def _by_element(lines: Lines, scales: Scales, parameter: Parameter) -> list[Array]:
-    """Return for each element the value of its row, and the value of its column."""
+    """Return for each element the value of its row, and the value of its column, if these are measured."""
     own = slice(parameter.first, parameter.first + parameter.elements)
     return [np.broadcast_to(side, scales.stack).ravel()[own] for side in scales.sides(lines)]

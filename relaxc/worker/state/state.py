@@ -22,7 +22,7 @@ from relaxc.plan.manifest import BodyPlan
 from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.state.tensor_entries import Key
 
-FORMAT = 6
+FORMAT = 7
 """The version of saved states. Increment it with each change of their keys or their meaning."""
 CONTROL = "control/"
 WEIGHT = "weight/"

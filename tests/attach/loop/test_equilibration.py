@@ -15,6 +15,7 @@ from pretended_hosts import on_host
 from weak_rows import PRECISE, SPEC, STEPS, WITHOUT_SCALES, Weights, gradient, worst_error
 
 import relaxc
+from relaxc.plan.equilibration import PERIOD
 
 slow = pytest.mark.slow
 
@@ -26,13 +27,13 @@ def assert_equal_on_all(tensor: torch.Tensor, workers: int) -> None:
 
 
 def with_scaler(rank: int, _workers: int, is_enabled: bool) -> list[torch.Tensor]:
-    """The loss scale changes in each step, and the measured step 15 overflows on one rank."""
+    """The loss scale changes in each step, and a measured step overflows on one rank."""
     model, scaler = Weights(), torch.amp.GradScaler("cpu", growth_interval=1, enabled=is_enabled)
     optimizer, means = torch.optim.SGD(model.parameters(), lr=0.0), []
     relaxed = loops.plan(SPEC).attach(model, optimizer, scaler=scaler)
     for step in range(STEPS):
         optimizer.zero_grad()
-        given = gradient(rank, step % weak_rows.RECOVERS_AT) * (torch.inf if (rank, step) == (1, 15) else 1)
+        given = gradient(rank, step % weak_rows.RECOVERS_AT) * (torch.inf if (rank, step) == (1, PERIOD) else 1)
         scaler.scale(model({"matrix": given})).backward()
         scaler.step(optimizer)
         scaler.update()
@@ -43,8 +44,8 @@ def with_scaler(rank: int, _workers: int, is_enabled: bool) -> list[torch.Tensor
 
 def test_a_loss_scale_changes_no_mean_and_an_overflow_no_scale(pool: Pool) -> None:
     scaled, plain = (pool.run(with_scaler, 2, is_enabled)[0] for is_enabled in (True, False))
-    loops.same(scaled[:15], plain[:15])
-    assert scaled[15].isnan().all() and worst_error(scaled[16], weak_rows.mean(2, 0)) < PRECISE
+    loops.same(scaled[:PERIOD], plain[:PERIOD])
+    assert scaled[PERIOD].isnan().all() and worst_error(scaled[PERIOD + 1], weak_rows.mean(2, 2)) < PRECISE
 
 
 def with_habit(rank: int, workers: int, habit: str) -> None:

@@ -11,6 +11,7 @@ from weak_rows import PRECISE, SPEC, WITHOUT_SCALES, worst_error
 
 from relaxc.compiler import pipeline
 from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.equilibration import PERIOD
 from relaxc.plan.parameters import Parameter
 
 WORKERS = 3
@@ -50,11 +51,21 @@ def test_a_fragment_finds_its_rows() -> None:
 def test_the_residuals_are_dropped_only_where_a_scale_changes() -> None:
     interpreter = interpreter_of(SPEC, Parameter(0, "weight", SMALL, "f32"))
     signs = torch.randn(WORKERS, *SMALL, generator=torch.Generator().manual_seed(0))
-    for step in range(16):
+    for step in range(PERIOD + 1):
         sizes = torch.ones(SMALL[0], 1)
-        sizes[0], sizes[1] = 1e-4, 1e-4 if step < 15 else 1
+        sizes[0], sizes[1] = 1e-4, 1e-4 if step < PERIOD else 1
         mean_of(interpreter, list(signs * sizes))
     assert interpreter.scales[0].factors[0, :3].tolist() == [4096, 1, 1]
     (residuals,) = interpreter.residuals.values()
     for residual in (*residuals.worker, residuals.owner):
         assert np.flatnonzero(~residual.reshape(SMALL).any(1)).tolist() == [1]
+
+
+@pytest.mark.parametrize("tasks", [2, 3, 5])
+def test_a_row_that_is_weak_for_only_one_of_several_tasks_loses_its_scale(tasks: int) -> None:
+    interpreter = interpreter_of(SPEC, Parameter(0, "weight", SMALL, "f32"))
+    for step in range(PERIOD + 1):
+        gradient = torch.ones(SMALL)
+        gradient[0] = 1 if step % tasks else 1e-4
+        mean_of(interpreter, [gradient] * WORKERS)
+    assert interpreter.scales[0].largest == 1
