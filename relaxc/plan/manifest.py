@@ -20,7 +20,7 @@ from relaxc.plan.enums import (
 )
 from relaxc.plan.message_layout import EXACT, Field, Layout
 
-FORMAT = 17
+FORMAT = 18
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -333,6 +333,8 @@ class StatePlan(msgspec.Struct, frozen=True):
     shape: Shape
     initial: Number = None
     extent: Extent = WHOLE
+    is_f8: bool = False
+    """Whether the state is a tensor that holds only results of round8, and so takes one byte for each element."""
 
 
 class SavedValuePlan(msgspec.Struct, frozen=True):

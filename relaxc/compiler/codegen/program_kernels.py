@@ -71,6 +71,8 @@ class KernelScope:
             return OperandType.SCALAR
         if operand.kind == OperandKind.SAVED and self.body.saved_values[operand.number].is_f8:
             return OperandType.F8
+        if operand.kind == OperandKind.STATE and operand.name in self.body.f8_states:
+            return OperandType.F8
         return OperandType.TENSOR if operand in (WEIGHT, GRAD) else OperandType.REAL
 
     def plain(self, e: Expression) -> Scalar:

@@ -22,6 +22,8 @@ from relaxc.plan.manifest import (
     OperationPlan,
     PathPlan,
     ProgramPlan,
+    SavedValuePlan,
+    StatePlan,
     TransferPlan,
     predicates_of,
 )
@@ -154,7 +156,6 @@ class _ProgramCounter:
         self._rank = rank
         self._hosts = hosts
         self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
-        self._elements = [sum(p.elements for p in members) for members in self.members]
         self._messages = [self._count_messages(index) for index in range(len(program.transfers))]
         """The sizes of the messages, by transfer and then by bucket."""
 
@@ -162,12 +163,18 @@ class _ProgramCounter:
         """By bucket, the bytes of tensors with these extents."""
         return [sum(resized(p, e).elements * p.real_bytes for p in each for e in extents) for each in self.members]
 
+    def _stored(self, plan: StatePlan | SavedValuePlan) -> list[int]:
+        """By bucket, the bytes of a tensor that is a state or a saved value."""
+        if plan.is_f8:
+            return [sum(resized(p, plan.extent).elements for p in each) for each in self.members]
+        return self._bytes(plan.extent)
+
     def _saved(self, operands: Iterable[Operand]) -> list[int]:
         return self._bytes(*(self._program.saved_values[operand.number].extent for operand in operands))
 
     def count(self) -> MemoryUse:
         program = self._program
-        total = MemoryUse(states=sum(sum(self._bytes(s.extent)) for s in program.states if s.shape == Shape.TENSOR))
+        total = MemoryUse(states=sum(sum(self._stored(s)) for s in program.states if s.shape == Shape.TENSOR))
         for transfer in program.transfers:
             total += sum((self._permanent(transfer, p) for members in self.members for p in members), MemoryUse())
         transient = max((messages.transient for each in self._messages for messages in each), default=0)
@@ -238,7 +245,7 @@ class _ProgramCounter:
         if plan.shape != Shape.TENSOR:
             return 0
         if not isinstance(plan, TransferPlan):
-            by_bucket = [plan.copies * size for size in (self._elements if plan.is_f8 else self._bytes(plan.extent))]
+            by_bucket = [plan.copies * size for size in self._stored(plan)]
         elif self._stays_encoded(operand):
             by_bucket = [plan.copies * messages.kept for messages in self._messages[operand.number]]
         else:

@@ -1,9 +1,9 @@
 """The memory of one bucket: algorithm states, saved values, communication buffers and error-feedback residuals.
 
-Each of them is one flat tensor in the compute dtype; only buffers of gradients have the dtype of the parameters, and
-the residuals of most codecs are bf16. The parameters of the bucket are concatenated in it, each in its own memory
-order. A parameter scalar has one element for each parameter. On a device, saved values and exchange buffers have memory
-only while they are needed.
+Each of them is one flat tensor in the compute dtype; only buffers of gradients have the dtype of the parameters, the
+residuals of most codecs are bf16, and results of round8 take one byte. The parameters of the bucket are concatenated in
+the tensor, each in its own memory order. A parameter scalar has one element for each parameter. On a device, saved
+values and exchange buffers have memory only while they are needed.
 
 Memory *on demand* is allocated and released for a tensor that is used only at times, as FSDP does for unsharded
 parameters. Such a tensor covers its whole storage, and only the storage is resized. So its views, and the kernel calls
@@ -31,7 +31,7 @@ from relaxc.plan.schedule.transfers import stays_encoded
 CPU = torch.device("cpu")
 F8 = torch.float8_e5m2
 F8_SCALE = 256
-"""A saved result of round8 has the type F8, and holds F8_SCALE times the value."""
+"""A stored result of round8 has the type F8, and holds F8_SCALE times the value."""
 
 
 def allocates_on_demand(device: torch.device) -> bool:
@@ -215,7 +215,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = CPU) -> BucketMe
 
     return BucketMemory(
         program.transfers,
-        {s.name: of_shape(s) for s in program.states if s.shape != Shape.HOST_SCALAR},
+        {s.name: of_shape(s, F8 if s.is_f8 else real) for s in program.states if s.shape != Shape.HOST_SCALAR},
         tuple(tuple(temporary(s, F8 if s.is_f8 else real) for _ in range(s.copies)) for s in program.saved_values),
         tuple(tuple(temporary(t, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers),
         tuple(map(residuals, program.transfers)),

@@ -67,6 +67,14 @@ VARIANTS = {
     "slowmo": "relax with slowmo { period = 3 }",
     "noloco": "relax with noloco { period = 2 }",
     "geometric": "algorithm g { step every geometric(2) { weight = mix(weight, ring) } }\nrelax with g",
+    "states in one byte": """
+algorithm a { state own = 1  state shared = round8(weight)  step
+  every 2 {
+    own = round8(own + abs(weight))
+    let average = mean(own)
+    after 1 { shared = round8(average)  weight += (shared - own) / 64 } } }
+relax with a
+""",
     "coded mean": """
 algorithm coded { step every 2 { let q = encode(weight, 8bit)  weight += mean(q) - decode(q) } }
 relax with coded
