@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import pairwise
 
+import loops
 import pytest
 import torch
 from pool import Pool
@@ -12,6 +13,7 @@ from pool import Pool
 import relaxc
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1
+UNWEIGHTED = "relax with late_updates { refresh = 1e9 }"
 OPTIMIZERS = {
     "AdamW": partial(torch.optim.AdamW, lr=RATE, weight_decay=DECAY),
     "SGD": partial(torch.optim.SGD, lr=RATE, momentum=0.75, weight_decay=DECAY / 4),  # the same effective decay
@@ -113,9 +115,29 @@ def with_rare_tokens(rank: int, workers: int, spec: str, period: int, is_for_all
 @pytest.mark.slow
 @pytest.mark.parametrize(("period", "is_for_all"), [(100, True), (20, False)], ids=["rare", "on one worker"])
 def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, period: int, is_for_all: bool) -> None:
-    specs = ("relax with late_updates", "late_updates")
+    specs = (UNWEIGHTED, "late_updates")
     with_own_moments, with_the_spec = (pool.run(with_rare_tokens, 2, spec, period, is_for_all)[0] for spec in specs)
     assert abs(with_the_spec) < with_own_moments / 3
+
+
+def with_unlike_data(rank: int, _workers: int, spec: str) -> float:
+    """Return a weight whose optimum is 0. Two workers pull it to -1 and 9, the first one 9 times as strongly."""
+    torch.nn.init.zeros_((model := torch.nn.Linear(1, 1, bias=False)).weight)
+    optimizer = torch.optim.Adam(model.parameters(), lr=RATE, betas=(0.9, 0.95))
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    (target, factor), draw = [(-1, 9), (9, 1)][rank], torch.Generator().manual_seed(rank)
+    for noise in 3 * torch.randn(STEPS, generator=draw):
+        (factor * (model(torch.ones(1)) - target - noise) ** 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return model.weight.item()
+
+
+@pytest.mark.slow
+def test_the_weighted_mean_finds_the_optimum_of_non_iid_data(pool: Pool) -> None:
+    unweighted, weighted = (pool.run(with_unlike_data, 2, spec)[0] for spec in (UNWEIGHTED, "late_updates"))
+    assert unweighted > 1.5 and abs(weighted) < unweighted / 3
 
 
 def steps_of_rows(rank: int, workers: int, spike: float) -> list[float]:
