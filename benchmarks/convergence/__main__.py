@@ -9,13 +9,14 @@ from benchmarks.convergence.tasks import STRESS_TESTS, Task
 from relaxc.predict.efficiency import ALONE
 
 LEFT_OUT = {
-    "three_bits": ["bert_tiny"],
-    "late_updates": ["smollm2", "stress"],
-    "late_signs": ["distilgpt2", "smollm2", "resnet18", "stress"],
+    "four_bits": ["wide"],
+    "three_bits": ["wide", "bert_tiny"],
+    "late_updates": ["wide", "smollm2"],
+    "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
-    "bf16": ["muon", "bf16_gradients", "vocabulary", "smollm2", "bert_tiny",
+    "bf16": ["muon", "bf16_gradients", "vocabulary", "wide", "smollm2", "bert_tiny",
              "long", "2_workers", "16_workers", "stress"],
-    ALONE: ["distilgpt2", "smollm2", "resnet18", "stress"],
+    ALONE: ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
 }  # fmt: skip
 """The tasks and groups on which a spec is trained only if --specs names it."""
 
@@ -27,7 +28,7 @@ def tasks_of(spec: str, tasks: list[Task]) -> list[Task]:
 
 
 def main() -> None:
-    parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "real"])
+    parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "wide", "real"])
     text = "train these specs, also on the tasks that the benchmark leaves out for them"
     parser.add_argument("--specs", nargs="+", choices=SPECS, metavar="SPEC", help=text)
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")

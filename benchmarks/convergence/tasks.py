@@ -147,6 +147,8 @@ REAL = (
          pretrained.PretrainedMaskedLanguage("google/bert_uncased_L-2_H-128_A-2", 2, 64), TRAINER, 320, 5e-4,
          on_workers=True, is_test=True),
 )
+WIDE = Task("wide", "the pretraining of a GPT of width 512, with 6.8 million parameters",
+            text.Words(4, width=512), PRETRAINING, 200, 0.001, on_workers=True, is_test=True, is_tuned=False)
 STRESS_TESTS = (
     Task("raw_inputs", "a regression in which 1 input in 32 is 100 times as large",
          stress.RawInputs(64, transposed=False), UNCLIPPED, 320, 0.0005, is_tuned=False),
@@ -171,7 +173,7 @@ STRESS_TESTS = (
 )
 """These tasks are made to show a codec's faults. They are judged by their loss, and count in no spec's efficiency."""
 # fmt: on
-ORDINARY = (*SMALL, *REAL)
+ORDINARY = (*SMALL, WIDE, *REAL)
 _BY_NAME = {task.name: task for task in SMALL}
 
 

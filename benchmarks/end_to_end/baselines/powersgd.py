@@ -1,28 +1,29 @@
-"""Fine-tunes distilgpt2 with PowerSGD, in one process. agreement.py compares this training with torch's hook.
+"""Trains the wide models with PowerSGD, in one process. agreement.py compares this training with torch's hook.
 
 Low-rank compression slows convergence far more for a narrow model than for a wide model. So the low-rank methods take
 their step counts from a model that is as wide as the timed model, GPT-2.
 """
 
 from functools import partial
+from itertools import product
 
 import torch
 from torch import nn
 
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, trained_parameters
-from benchmarks.end_to_end.baselines.settings import POWERSGD_RESULTS, RANKS, WIDE_TASK
+from benchmarks.end_to_end.baselines.settings import POWERSGD_RESULTS, RANKS, WIDE_TASKS
 from benchmarks.support.results import Row
 
 RESULTS = POWERSGD_RESULTS
 
 
 def measure() -> None:
-    def row(rank: int) -> Row:
-        return {"loss": train(Run(TASKS[WIDE_TASK]), rank)}
+    def row(task: str, rank: int) -> Row:
+        return {"loss": train(Run(TASKS[task]), rank)}
 
-    for rank in RANKS:
-        RESULTS.measure(partial(row, rank), task=WIDE_TASK, rank=rank)
+    for task, rank in product(WIDE_TASKS, RANKS):
+        RESULTS.measure(partial(row, task, rank), task=task, rank=rank)
 
 
 class Compressor:

@@ -15,6 +15,8 @@ TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
 """Two tasks of benchmarks/convergence. This study trains them longer, since a short run is unfair to long periods."""
 WIDE_TASK = "distilgpt2"
 """The task of benchmarks/convergence from which the low-rank methods take their step counts. It has GPT-2's width."""
+WIDE_TASKS = (WIDE_TASK, "wide")
+"""The low-rank methods also train a wide model from scratch."""
 LOW_RANK_SPEC = "low_rank"
 RANKS = (8, 16, 32)
 """The ranks of PowerSGD at GPT-2's width. Timed runs divide the width and the rank by 8, so no rank can be below 8."""

@@ -174,9 +174,9 @@ class Study:
     def of_low_rank(self, network: Network) -> Result:
         return Result(LOW_RANK_SPEC, (self.wide_model_count(LOW_RANK_SPEC),), timed_step(network, LOW_RANK_SPEC))
 
-    def wide_model_count(self, setting: Setting | str) -> float:
-        """Return the step count of PowerSGD or of a spec, from its saved run of WIDE_TASK."""
-        task = TASKS[WIDE_TASK]
+    def wide_model_count(self, setting: Setting | str, task_name: str = WIDE_TASK) -> float:
+        """Return the step count of PowerSGD or of a spec, from its saved run of one of WIDE_TASKS."""
+        task = TASKS[task_name]
         if isinstance(setting, str):
             loss = self._convergence_runs.loss(Run(task, setting))
         else:
