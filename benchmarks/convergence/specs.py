@@ -6,7 +6,7 @@ from relaxc.predict.efficiency import ALONE
 DEFAULT = tuple(candidate.spec for candidate in CANDIDATES)
 """The autotuner's candidates, from the finest to the coarsest."""
 RECOMMENDED = {
-    "late_updates": "if the default is still communication-bound, with IID data",
+    "late_updates": "if the default is still communication-bound, preferably with IID data",
     "late_signs": "if even `late_updates` is communication-bound",
     "low_rank": "to fine-tune a large transformer, with equal weights on all workers",
 }

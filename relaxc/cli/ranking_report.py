@@ -100,7 +100,7 @@ class RankingReport:
         return (
             f"{local.spec} would reach the loss {default.time_to_loss / local.time_to_loss:.2f} times as fast as "
             f"{self._name(default)}{over_one_host}. With this spec, {change}, so your final loss may be higher. "
-            "It needs IID data."
+            "It does worse with non-IID data."
         )
 
     def _legend(self) -> Iterator[str]:

@@ -61,9 +61,7 @@ CANDIDATES = (
 """The plans that the autotuner may pick, from the finest to the coarsest. They only quantize gradients."""
 
 LOCAL_STEPS = (
-    Candidate(
-        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.52, 1.25, True
-    ),
+    Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.26, 1.4, 1.26, True),
     Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.32, 0.254, True),
 )
 """The specs that the log may suggest. A run takes them only if the user names them."""

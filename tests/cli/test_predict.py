@@ -60,7 +60,9 @@ def test_it_says_which_plan_a_run_would_take_and_names_a_much_faster_spec(predic
     out = predict("--network", "5Mbps, 1ms")
     assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["two_bits"]
     assert "Autotuning would probably pick two_bits" in prose(out)
-    assert re.search(r"late_updates would reach the loss \S+ times as fast .* It needs IID data", prose(out))
+    assert re.search(
+        r"late_updates would reach the loss \S+ times as fast .* It does worse with non-IID data", prose(out)
+    )
     assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec late_updates -- COMMAND"]
     assert out.startswith("4 hosts would pay off")
 
