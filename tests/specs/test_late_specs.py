@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 
 import loops
 import pytest
 import torch
+import torch.distributed as dist
 from pool import Pool
+from same_members import end_view, same_members
 
 import relaxc
 
@@ -210,3 +213,55 @@ def test_a_second_moment_of_another_shape_is_ignored(pool: Pool) -> None:
 @pytest.mark.parametrize("spec", ["late_updates", "late_vocabulary"])
 def test_an_optimizer_needs_no_weight_decay(pool: Pool, spec: str) -> None:
     assert pool.run(decayed, 2, spec, "Rprop") == [[1, 1]] * 2
+
+
+def with_own_features(rank: int, workers: int, event: str) -> list[float]:
+    """Return the change of each weight in 30 steps after an event. Only worker i has a gradient for weight i."""
+    torch.nn.init.ones_((model := torch.nn.Linear(workers, 1, bias=False)).weight)
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-3, betas=(0.9, 0.9))
+    with same_members(workers) if event == "new view" else nullcontext() as membership:
+        relaxed = loops.plan("late_updates").attach(model, optimizer, membership=membership)
+        for step in range(100):
+            if step == 70:
+                (emphasis,) = (value for key, value in relaxed.state_dict().items() if key.startswith("state/emphasis"))
+                assert emphasis.tolist() == ([1, -1] if rank == 0 else [-1, 1])
+                if membership is not None:
+                    end_view(membership)
+                else:
+                    dist.broadcast_object_list(saved := [model.state_dict(), optimizer.state_dict()])
+                    model.load_state_dict(saved[0])
+                    optimizer.load_state_dict(saved[1])
+                before = model.weight.detach().clone()
+            model(torch.eye(workers)[rank]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        (emphasis,) = (value for key, value in relaxed.state_dict().items() if key.startswith("state/emphasis"))
+        assert not emphasis.any()
+        relaxed.detach()
+    return (before - model.weight).flatten().tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["resume from rank 0", "new view"])
+def test_no_worker_keeps_an_emphasis_that_belongs_to_other_workers(pool: Pool, event: str) -> None:
+    assert min(pool.run(with_own_features, 2, event)[0]) > 0.01
+
+
+def pruned(rank: int, _workers: int) -> float:
+    """Return the largest weight, some steps after all workers have set their weights from 1 to 0."""
+    torch.nn.init.ones_((model := torch.nn.Linear(512, 1, bias=False)).weight)
+    optimizer, draw = torch.optim.Adam(model.parameters(), lr=1e-6), torch.Generator().manual_seed(rank)
+    relaxed = loops.plan("late_updates").attach(model, optimizer)
+    for step in range(100):
+        if step == 70:
+            torch.nn.init.zeros_(model.weight)
+        model(torch.randn(512, generator=draw)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return model.weight.abs().max().item()
+
+
+@pytest.mark.slow
+def test_an_edit_of_the_weights_is_not_weighted(pool: Pool) -> None:
+    assert max(pool.run(pruned, 3)) < 1e-3

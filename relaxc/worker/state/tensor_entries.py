@@ -28,7 +28,7 @@ from relaxc.plan.schedule.liveness import Version, outlives_iteration
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
-from relaxc.worker.exchange.buffers import F8, NamedBuffer, real_type
+from relaxc.worker.exchange.buffers import F8, F8_SCALE, NamedBuffer, real_type
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 
 RESIDUAL_KINDS = frozenset({"residual", "owner"})
@@ -79,7 +79,7 @@ class Entry:
     bucket: ScheduledBucket
     parameter: Parameter
     scale: float
-    """The loss scale that `view` is multiplied by. Only residuals of the gradient exchange are scaled."""
+    """The factor in `view`: the loss scale for a residual of the gradient exchange, F8_SCALE for F8, and else 1."""
     read: Callable[[int], torch.Tensor]
     """Returns the values of a parameter."""
 
@@ -121,14 +121,16 @@ class Entry:
         return self.buffer.flat.owned_from.get(self.parameter.index, 0)
 
     def unscaled(self) -> torch.Tensor:
-        """Return the values without the loss scale. They may share the memory of `view`."""
+        """Return the values without their scale. They may share the memory of `view`."""
         values = self.read(self.parameter.index)
+        if values.dtype == F8:
+            values = values.to(real_type(self.bucket.dtype))
         return values if self.scale == 1 else values / self.scale
 
     def cpu_copy(self) -> torch.Tensor:
         """Return the values as a checkpoint holds them: residuals and saved values have the arithmetic type."""
         values = self.unscaled().to("cpu", copy=True)
-        return values.to(real_type(self.bucket.dtype)) if self.is_residual or values.dtype == F8 else values
+        return values.to(real_type(self.bucket.dtype)) if self.is_residual else values
 
 
 def entries(connection: Connection) -> Iterator[Entry]:
@@ -141,6 +143,7 @@ def entries(connection: Connection) -> Iterator[Entry]:
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
             scale = connection.gradients.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
+            scale = F8_SCALE if buffer.flat.tensor.dtype == F8 else scale
             yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
 
 
