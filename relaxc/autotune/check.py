@@ -128,7 +128,7 @@ def _sample(gradient: torch.Tensor) -> torch.Tensor:
 
 
 def _peak(gradient: torch.Tensor) -> torch.Tensor:
-    """Return the largest magnitude, without a copy of the gradient."""
+    """Return the magnitudes of the minimum and the maximum. Unlike `abs().max()`, this doesn't copy the gradient."""
     return torch.stack(gradient.aminmax()).abs()
 
 

@@ -12,7 +12,8 @@ from typing import NamedTuple
 from relaxc.plan.parameters import Parameter
 
 PERIOD = 17
-"""The exchanges from one measurement of the norms to the next. It is prime, so tasks that take turns all count."""
+"""The number of exchanges from one measurement of the norms to the next. It is prime, so that a loop that alternates
+between several tasks measures each of them in turn."""
 LARGEST_EXPONENT = 12
 """No scale of a row or a column exceeds this power of two."""
 NORM_BYTES = 8
@@ -48,13 +49,14 @@ class Stack(NamedTuple):
 def stack_of(parameter: Parameter) -> Stack | None:
     """Return the matrices of a parameter, or None if it gets no scales.
 
-    A shard has its own matrices. A flat fragment lies in the matrices of the whole parameter, from `parameter.first`
-    on. An embedding gets no scales, since other rows are used in each step. In f16, a scaled element could overflow.
+    A shard has its own matrices. A flat fragment uses the matrices of the whole parameter, and starts at element
+    `parameter.first`. An embedding gets no scales, since each step uses different rows. An f16 parameter gets none,
+    since a scaled element could overflow.
     """
     shape = parameter.shape if len(parameter.shape) > 1 else parameter.full_shape
     if len(shape) < 2 or not parameter.elements or parameter.dtype == "f16" or "embedding" in parameter.roles:
         return None
-    if len(shape) == 3 and min(shape[1:]) >= SHORTEST_LINE:  # Smaller sizes belong to a convolution.
+    if len(shape) == 3 and min(shape[1:]) >= SHORTEST_LINE:  # Any other 3-D weight is taken for a Conv1d.
         return Stack(*shape)
     stack = Stack(1, shape[0], prod(shape[1:]))
     return stack if stack.norms else None

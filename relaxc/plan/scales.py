@@ -1,8 +1,9 @@
 """Computes the scales of `equilibrate` from the norms of rows and columns, for the interpreter and for real workers.
 
 The *gap* of a row is the mean of the nonzero norms of its matrix's rows, divided by its own norm. A row is *weak* if
-its gap is at least the spec's number. A measurement proposes for it the largest power of two within the gap, and 1 for
-all other rows. The scale is the smaller proposal of the last two measurements. The same holds for columns.
+its gap is at least the value of `equilibrate`. Each measurement proposes a scale for each row. For a weak row, this is
+the largest power of two that exceeds neither its gap nor 2^LARGEST_EXPONENT. For other rows, it is 1. A row gets the
+smaller of its last two proposals. The same holds for columns.
 
 Workers with different scales would get different means. So all workers start from the same norms, and this module uses
 only operations that give the same bits on each machine.
@@ -19,7 +20,10 @@ from numpy.typing import NDArray
 from relaxc.plan.equilibration import LARGEST_EXPONENT, Stack
 
 Lines = NDArray[Any]
-"""For each matrix of a stack, a value for each measured row, and then a value for each measured column."""
+"""For each matrix of a stack, a value for each measured row, and then a value for each measured column.
+
+A *line* is a row or a column. A matrix has two *sides*: its rows and its columns.
+"""
 
 
 class Scales:
@@ -30,7 +34,7 @@ class Scales:
         self._smallest_gap = smallest_gap
         self.exponents = np.zeros((2, stack.matrices, stack.measured_rows + stack.measured_columns), np.int8)
         """The whole state: the exponents of the scales, and the exponents that the last measurement has proposed."""
-        self.exponents[1] = LARGEST_EXPONENT
+        self.exponents[1] = LARGEST_EXPONENT  # so that the first proposal applies at once
 
     @property
     def factors(self) -> Lines:

@@ -26,7 +26,7 @@ algorithm a { state speed = 0  step  speed += grad
 relax with a
 """
 PAUSE = 0.1
-"""Seconds in which an exchange that begins too early would show. No test needs the pause to pass."""
+"""The seconds that a test waits to detect an exchange that begins too early. Correct code passes with any value."""
 
 
 def train(rank: int, hosts: str, spec: str, optimizers: list[list[str]], is_held: bool) -> tuple[int, list[bytes]]:

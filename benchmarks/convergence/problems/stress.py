@@ -111,9 +111,11 @@ class _NoisyTargets(nn.Module):
 
 @dataclass(frozen=True)
 class HalfDenseTargets(_Regression):
-    """As `HalfRawTargets`, but each target depends on all columns, so no few large gradients can carry a weak row.
+    """As `HalfRawTargets`, but each target depends on all columns, so a weak row can't learn from a few large gradient
+    elements.
 
-    With several `experts`, the weight is a stack of matrices. Each has its own targets, and other rows that are noisy.
+    With several `experts`, the weight is a stack of matrices. Each expert has its own targets. The noisy rows alternate
+    from one expert to the next.
     """
 
     transposed: bool

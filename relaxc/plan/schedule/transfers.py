@@ -413,7 +413,7 @@ class TransferSchedule:
     sent_bytes: int
     """The bytes that leave this worker each time. An all-reduce sends 2 (n - 1) / n of its buffer."""
     next_tag: int
-    """The first tag for the next transfer. An all-reduce has the one tag below it."""
+    """The first tag for the next transfer. An all-reduce uses a single tag, `next_tag - 1`."""
 
 
 def schedule_transfer(

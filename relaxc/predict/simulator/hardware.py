@@ -242,8 +242,8 @@ class Links:
         """When the messages with a tag were sent. The key is True within the host, and False between hosts."""
         self._out_free: dict[bool, float] = defaultdict(float)
         self._in_free: dict[tuple[Work, bool], float] = defaultdict(float)
-        """When the links are free. Concurrent exchanges don't ask for their messages in the order of arrival, so each
-        has its own time for the incoming link. They already share the outgoing links of the peers."""
+        """When the links are free. The incoming link has one time for each exchange, since concurrent exchanges don't
+        call `receive` in the order of arrival. `_out_free` already accounts for their shared bandwidth."""
         self._all_reduce_ends = 0.0, 0.0
         """When the last two all-reduces end. Gloo runs two at a time."""
 
@@ -352,7 +352,7 @@ class Work:
 
 
 class Queue:
-    """Executes work in the order in which it is added. The works of one iteration run at the same time."""
+    """Runs the exchanges of one iteration at the same time, after those of the previous iteration have ended."""
 
     def __init__(self, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
         self._simulator = simulator

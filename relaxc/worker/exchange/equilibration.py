@@ -1,7 +1,7 @@
 """Scales the weak rows and columns of the gradients with torch. compiler/reference/equilibration.py defines the result.
 
 The norms travel as one more piece of the gradient exchange, so they add no round trip. The scales are computed on the
-CPU, which therefore knows the matrices without weak rows and columns. These cost nothing between two measurements.
+CPU, so no kernel runs between two measurements for a parameter without weak rows or columns.
 
 With host slices, each process measures its slice. The host sums these norms, its leader exchanges them with the other
 leaders, and a second sum within the host gives the result to the followers.
@@ -112,7 +112,10 @@ class ScaledGradient:
 
 
 class Equilibration:
-    """The scales of all gradients of a worker. `GradientBuckets` calls the methods of an exchange in their order."""
+    """The scales of all gradients of a worker.
+
+    In each exchange, `GradientBuckets` calls the methods from `begin` to `update`, in the order of their definitions.
+    """
 
     def __init__(
         self,
@@ -122,7 +125,10 @@ class Equilibration:
         slices: HostSlices | None,
         host_engine: native.Engine | None,
     ) -> None:
-        """`parameters` describe the `weights` of this process. `host_engine` connects the processes with `slices`."""
+        """Set up the scales for the `weights` of this process, which `parameters` describe.
+
+        With host slices, `host_engine` connects the processes of the host.
+        """
         self._by_bucket = [list(_scaled_gradients(bucket, parameters, weights, slices)) for bucket in buckets]
         self.gradients = {each.parameter.index: each for of_bucket in self._by_bucket for each in of_bucket}
         self.is_measuring = False

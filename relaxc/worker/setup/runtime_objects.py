@@ -39,10 +39,10 @@ def make_engine(
     hosts: Placement | None = None,
     concurrent: bool = False,
 ) -> native.Engine:
-    """Make an engine of the C++ runtime. It runs kernels, and its thread runs exchanges over `channel`.
+    """Make an engine of the C++ runtime. It runs kernels, and its threads run exchanges over `channel`.
 
-    The workers are the `hosts`, or else the processes of `groups`. With `concurrent`, the exchanges of an iteration
-    run at the same time, each on its own thread.
+    The workers are the `hosts`, or else the processes of `groups`. With `concurrent`, each exchange of an iteration
+    runs on its own thread, except over NCCL or with `tolerates_failures`.
     """
     kernels = checked.kernels
     rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.index, hosts.count)

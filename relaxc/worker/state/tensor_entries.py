@@ -79,7 +79,8 @@ class Entry:
     bucket: ScheduledBucket
     parameter: Parameter
     scale: float
-    """The factor in `view`: the loss scale for a residual of the gradient exchange, F8_SCALE for F8, and else 1."""
+    """The factor by which the values in `view` are multiplied. It is the loss scale for a residual of the gradient
+    exchange, F8_SCALE for a tensor of type F8, and otherwise 1."""
     read: Callable[[int], torch.Tensor]
     """Returns the values of a parameter."""
 
