@@ -19,11 +19,14 @@ GPT2 = gpt2_parameters()
 WAITS = (ActionKind.TO_HOST, ActionKind.READ_SUM, ActionKind.WRITE_SUM)
 
 
-def counts_of(schedule: Schedule) -> Counter[str]:
-    """Count the actions of all exchanges by their kind. The training thread's calls that encode or decode are runs."""
+def counts_of(schedule: Schedule, transfers: int | None = None) -> Counter[str]:
+    """Count the actions of all exchanges, or of the first `transfers` of each program, by their kind.
+
+    The training thread's calls that encode or decode are runs.
+    """
     counts: Counter[str] = Counter()
     for bucket in schedule.buckets:
-        for number in range(len(bucket.program.transfers)):
+        for number in range(len(bucket.program.transfers[:transfers])):
             transfer = bucket.schedule(number, ALL_RANKS, on_demand=True)
             counts[ActionKind.RUN] += len(transfer.encodes) + len(transfer.decodes)
             counts.update(action.kind for piece in transfer.pieces for phase in piece.phases for action in phase)
@@ -31,12 +34,15 @@ def counts_of(schedule: Schedule) -> Counter[str]:
 
 
 @pytest.mark.parametrize("workers", one_in(4, [3, 4, 16, 64]))
-@pytest.mark.parametrize(("spec", "period"), [("four_bits", 1), ("compress=4bit,delay=1", 1), ("late_updates", 2)])
-def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, workers: int) -> None:
-    counts = counts_of(schedule_plan(manifest_of(spec), GPT2, workers, 1))
-    assert counts[ActionKind.RUN] / period <= 60
-    assert sum(counts[kind] for kind in WAITS) / period <= 40
-    assert counts[ActionKind.TO_DEVICE] / period <= 60
+@pytest.mark.parametrize(
+    ("spec", "period", "waits"), [("four_bits", 1, 40), ("compress=4bit,delay=1", 1, 40), ("late_updates", 2, 50)]
+)
+def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, waits: int, workers: int) -> None:
+    """The second exchange of `late_updates` is rare, but its staggering makes the buckets of the first one smaller."""
+    counts = counts_of(schedule_plan(manifest_of(spec), GPT2, workers, 1), transfers=1)
+    assert sum(counts[kind] for kind in WAITS) / period <= waits
+    assert counts[ActionKind.RUN] / period <= 1.5 * waits
+    assert counts[ActionKind.TO_DEVICE] / period <= 1.5 * waits
 
 
 @pytest.mark.parametrize("spec", ["four_bits", "three_bits", "two_bits"])

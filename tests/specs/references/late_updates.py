@@ -1,7 +1,7 @@
 """Workers step alone. When it is a parameter's turn, they send the sum of their unsent steps, rounded to 8 bits, and
 replace it by the mean of all such sums one iteration later (after Zhu et al. 2021).
 
-SGD's steps get no factor. tests/specs/test_late_specs.py tests the factor of other optimizers.
+SGD's steps get no factor, and their mean is not weighted. tests/specs/test_late_specs.py tests both for Adam.
 """
 
 from __future__ import annotations
@@ -10,19 +10,20 @@ from collections.abc import Iterator
 from functools import partial
 
 import torch
-from references.harness.codes import Code, two_means
+from references.harness.codes import Code
+from references.harness.fitted import fitted
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, place
 
 DECAY = 0.01
-TWO_BITS = partial(two_means, block=64)
+FITTED = partial(fitted, bits=2.25)
 
 
 def in_8_bits(values: torch.Tensor) -> torch.Tensor:
     return (256 * values.clamp(-224, 224)).to(torch.float8_e5m2).to(values.dtype) / 256
 
 
-def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS) -> Iterator[None]:
+def rule(team: Team, given: Given, period: int = 2, code: Code = FITTED) -> Iterator[None]:
     squeeze, corrections = Squeeze(code, route="auto"), {}
     common = team[0].weight
     unsent = [torch.zeros_like(w.weight) for w in team]
