@@ -35,6 +35,8 @@ SIZE_TAG = 1
 BYTES_TAG = 2
 
 _own_calls = 0
+_entered_blocks = _left_blocks = 0
+"""How often a block of `own_calls` was entered and left."""
 
 
 def part_elements(tensors: Iterable[torch.Tensor]) -> int:
@@ -310,10 +312,21 @@ def receive(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = B
 @contextmanager
 def own_calls(workers: dist.ProcessGroup) -> Iterator[None]:
     """Don't count the calls that relaxc makes within the block, over the user's group."""
-    global _own_calls  # noqa: PLW0603 - torch's counters belong to the process too
+    global _own_calls, _entered_blocks, _left_blocks  # noqa: PLW0603 - torch's counters belong to the process too
     before = count_user_calls(workers)
-    yield
-    _own_calls += count_user_calls(workers) - before
+    _entered_blocks += 1
+    try:
+        yield
+        _own_calls += count_user_calls(workers) - before
+    finally:
+        _left_blocks += 1
+
+
+def count_from_other_thread(workers: dist.ProcessGroup | None) -> int | None:
+    """Return `count_user_calls` with `of_all`, or None during `own_calls`, when the count includes relaxc's calls."""
+    left_before = _left_blocks
+    count = count_user_calls(workers, of_all=True)
+    return count if _entered_blocks == left_before else None
 
 
 def count_user_calls(workers: dist.ProcessGroup | None, of_all: bool = False) -> int:

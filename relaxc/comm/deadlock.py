@@ -76,8 +76,9 @@ class LoopWatch:
 
     def __init__(self, store: Any, rank: int) -> None:
         self.position = Position()
-        self.count_calls: Callable[[], int] | None = None
-        """Returns the number of the script's collective calls. While it is None, no deadlock is searched for."""
+        self.count_calls: Callable[[], int | None] | None = None
+        """Returns the number of the script's collective calls, or None if that is unknown at the moment. Without this
+        function, no deadlock is searched for."""
         self.deadlock: Deadlock | None = None
         """A deadlock that any worker has found."""
         self._store = store
@@ -108,9 +109,10 @@ class LoopWatch:
         if now - self._seen_at < STALL or self.count_calls is None:
             return None
         self._seen_at = now
-        own = replace(position, script_calls=self.count_calls())
-        if self.position is not position:  # the count may belong to a later position
+        calls = self.count_calls()
+        if calls is None or self.position is not position:  # the count may belong to a later position
             return None
+        own = replace(position, script_calls=calls)
         self._store.set(f"position/{self._rank}", msgspec.json.encode(own).decode())
         for rank in awaited:
             if self._store.check([key := f"position/{rank}"]):

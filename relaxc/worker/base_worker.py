@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 from relaxc.base.log import logger
-from relaxc.comm.collectives import checksum, count_user_calls
+from relaxc.comm.collectives import checksum, count_from_other_thread
 from relaxc.model.parameters import is_first_process
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import ModelTrace
@@ -105,7 +105,7 @@ class BaseWorker:
             load_state(fit_state(state, connection), scheduled, connection)
         training.drop_gathered_weights()
         if training.optimizers and not scheduled.manifest.has_asynchronous_exchanges:  # The loops must stay in step.
-            connection.failures.loop.count_calls = partial(count_user_calls, self.options.group, of_all=True)
+            connection.failures.loop.count_calls = partial(count_from_other_thread, self.options.group)
         self.backward = BackwardPass(plan, self.options)
         self.skip_detector = SkipDetector(plan)
         self._gradient_visibility = GradientVisibility(plan)
