@@ -1,7 +1,8 @@
 """Verifies that all workers agree on the plan, the model and every message size, before any exchange.
 
 If a worker sends more than its peer expects, the backend aborts the process on a thread of its own, and no error can be
-caught. This comparison is the only protection, so it covers every message.
+caught. This comparison is the only protection, so it covers every message. The workers compare only hashes, so that the
+cost of a rank doesn't grow with the model. They gather the details only if the hashes differ.
 
 Each worker also determines here whether it has a reason not to use NCCL. comm/transport.py combines the reasons of all
 workers.
@@ -10,10 +11,11 @@ workers.
 from __future__ import annotations
 
 import timeit
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from itertools import chain
+from typing import Any, NoReturn
 
 import torch.distributed as dist
 
@@ -25,19 +27,20 @@ from relaxc.comm.process_groups import CollectiveError, Gloo, ProcessGroups
 from relaxc.comm.rendezvous import during_attach
 from relaxc.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
-from relaxc.plan.schedule.transfers import Piece
 from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_unsupported_reason
 from relaxc.worker.attach_results import CheckedModel, ScheduledPlan
 from relaxc.worker.setup.argument_checks import PASS_REPLICAS, AttachOptions, optimizer_signature, part_signature
+from relaxc.worker.setup.message_hashes import MODULUS, MessageHashes, hash_messages, unequal_pairs
 from relaxc.worker.setup.scheduling import compare_traces, trace_signature
 from relaxc.worker.setup.signature import Signature, difference, hash_of
 from relaxc.worker.state.in_optimizer import forget_loads, loaded_entry
+from relaxc.worker.state.tensor_entries import majority
 
 PART = "their part of a parameter"
 MATRIX_DEVICE = "the device of their matrices"
+SAME_SETUP = "give every worker the same plan, model, optimizer and versions"
 
 DELAY_REPETITIONS = 10
 """How often a long delay is measured again. The shortest result counts, since a busy machine sometimes answers late."""
@@ -62,27 +65,26 @@ def compare_workers(
     vote = transport_vote(checked, scheduled, options, groups)
     is_handed_over = options.is_fault_tolerant  # the workers then take over the donor's state
     signature = model_signature(checked, options.check_every) | schedule_signature(scheduled)
-    if is_handed_over:  # they were compared in detail before the workers joined
-        signature = {"signature": hash_of(signature)}
-    else:
+    if not is_handed_over:
         signature |= optimizer_signature(scheduled.manifest, checked.parameters, checked.training.optimizers)
-    messages = _message_sizes(scheduled.schedule.pieces)
+    is_follower = scheduled.worker_hosts is not None and groups.rank not in scheduled.worker_hosts.leaders
+    messages = MessageHashes({}, {}) if is_follower else hash_messages(scheduled.schedule)
     values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
-    answer = {"signature": signature, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
+    answer = {"signature": hash_of(signature), "balance": messages.balance, "values": values}
+    answer["latency"] = groups.latency
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_signature(scheduled.manifest)
     answer["resumes"] = bool(loaded_entry(checked.training.model, checked.training.optimizers))
-    answers = _gather(groups, answer | messages | {"vote": vote})
-    if failure := _first_failure(answers):
-        raise failure
+    answers = _gather_or_fail(groups, answer | {"vote": vote})
     compare_traces([answer["trace"] for answer in answers])
-    if is_handed_over:
-        _exclude_minority(answers, groups.rank)
-    _compare_signatures([answer["signature"] for answer in answers], [answer["spec"] for answer in answers])
-    ranks = range(groups.workers) if scheduled.worker_hosts is None else scheduled.worker_hosts.leaders
-    if unequal := next(_unequal_messages([answers[rank] for rank in ranks]), None):
-        sender, receiver = (ranks[worker] for worker in unequal)
-        raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
+    hashes = [answer["signature"] for answer in answers]
+    if is_handed_over:  # The signatures were compared in detail before the workers joined.
+        common = majority(hashes)
+        _exclude([rank for rank, each in enumerate(hashes) if each != common], groups)
+    elif len(set(hashes)) > 1:
+        _explain_signatures(signature, scheduled.manifest.spec, hashes, groups)
+    if sum(answer["balance"] for answer in answers) % MODULUS:
+        _explain_messages(messages, scheduled, is_handed_over, groups)
     if not (is_handed_over or all(a["resumes"] for a in answers)):  # a restart from a loaded state needs all workers
         forget_loads(checked.training.model, checked.training.optimizers)
     transport = choose_transport([Vote(*a["vote"]) for a in answers], has_gloo=groups.gloo is not Gloo.ABSENT)
@@ -115,8 +117,14 @@ def failing_together(groups: ProcessGroups) -> Iterator[None]:
 
 def confirm_success(groups: ProcessGroups) -> None:
     """Raises AttachFailedError (RX0601) if another worker has failed within `failing_together`. Collective."""
-    if failure := _first_failure(_gather(groups, {})):
+    _gather_or_fail(groups, {})
+
+
+def _gather_or_fail(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:
+    answers = _gather(groups, answer)
+    if failure := _first_failure(answers):
         raise failure
+    return answers
 
 
 def _first_failure(answers: Sequence[Mapping[str, Any]]) -> AttachFailedError | None:
@@ -164,66 +172,56 @@ def schedule_signature(scheduled: ScheduledPlan) -> dict[str, Any]:
     }
 
 
-def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[int, int]]]]:
-    """Return the (tag, bytes) of each message, by direction and peer.
+def _exclude(different: Sequence[int], groups: ProcessGroups) -> None:
+    """Raises ExchangeError if any members of a view are `different`.
 
-    The lists are sorted, since two workers may send and receive in different orders.
+    These members get RX0601 and end. The others get RX0602, and go on in the next view.
     """
-    sizes: dict[str, dict[int, list[tuple[int, int]]]] = {"send": {}, "receive": {}}
-    for piece in pieces:
-        for phase in piece.phases:
-            for action in phase:
-                if action.kind in (ActionKind.SEND, ActionKind.RECEIVE):
-                    message = (action.tag, piece.buffers[action.buffer])
-                    sizes[str(action.kind)].setdefault(action.peer, []).append(message)
-    return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
-
-
-def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
-    """Raises ExchangeError if the members of a view differ.
-
-    The members in the minority get RX0601 and end. The others get RX0602, and go on in the next view. If only the
-    sizes of the messages between two members differ, the member with the higher rank ends.
-    """
-    signatures = [answer["signature"] for answer in answers]
-    common = max(signatures, key=signatures.count)
-    minority = [r for r, each in enumerate(signatures) if each != common]
-    different = minority or [max(pair) for pair in _unequal_messages(answers)]
-    if rank in different:
+    if groups.rank in different:
         raise ExchangeError(
             "RX0601",
-            f"this worker's buckets or messages differ from the others' among {len(answers)} workers",
+            f"this worker's buckets or messages differ from the others' among {groups.workers} workers",
             "start it again with the plan, model, optimizers and versions of the others",
         )
     if different:
         raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
 
 
-def _compare_signatures(signatures: Sequence[Signature], specs: Sequence[str]) -> None:
-    """Raises ExchangeError (RX0601) for the first value in which a worker differs from rank 0.
+def _explain_signatures(own: Signature, spec: str, hashes: Sequence[str], groups: ProcessGroups) -> NoReturn:
+    """Raises ExchangeError (RX0601) for the first value in which a worker differs from rank 0. Collective.
 
-    `specs` is used only in the error message, because equal plans may come from files with different names.
+    Only the lowest rank with each of the `hashes` sends its signature. `spec` is used only in the error message,
+    because equal plans may come from files with different names.
     """
-    first = signatures[0]
-    for what in first:
-        for rank, signature in enumerate(signatures):
-            if items := difference(first[what], signature.get(what, [])):
+    is_lowest = hashes.index(hashes[groups.rank]) == groups.rank
+    answers = _gather_or_fail(groups, {"signature": own, "spec": spec} if is_lowest else {})
+    signatures = {rank: answer["signature"] for rank, answer in enumerate(answers) if answer}
+    for what in dict.fromkeys(chain(*signatures.values())):
+        for rank, signature in signatures.items():
+            if items := difference(signatures[0].get(what, []), signature.get(what, [])):
                 if what == "plan":
-                    items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
+                    items = (f"{answers[0]['spec']} ({items[0]})", f"{answers[rank]['spec']} ({items[1]})")
                 kind = MatrixDeviceError if what.startswith(MATRIX_DEVICE) else ExchangeError
                 raise kind(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
-                    PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",
+                    PASS_REPLICAS if what == PART else SAME_SETUP,
                 )
+    raise ExchangeError("RX0601", f"ranks 0 and {max(signatures)} compare different things at attach", SAME_SETUP)
 
 
-def _unequal_messages(answers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int, int]]:
-    """Yield each sender and receiver that differ in the sizes of their messages."""
-    for sender, sent in enumerate(answers):
-        for receiver, received in enumerate(answers):
-            if sent["send"].get(receiver, []) != received["receive"].get(sender, []):
-                yield sender, receiver
+def _explain_messages(own: MessageHashes, scheduled: ScheduledPlan, is_view: bool, groups: ProcessGroups) -> NoReturn:
+    """Raises ExchangeError for the workers that differ in the sizes of their messages. Collective.
+
+    In a view of an elastic run, the higher rank of each such pair ends.
+    """
+    answers = _gather_or_fail(groups, {"messages": own})
+    ranks = range(groups.workers) if scheduled.worker_hosts is None else scheduled.worker_hosts.leaders
+    pairs = list(unequal_pairs([MessageHashes(*answers[rank]["messages"]) for rank in ranks]))
+    if is_view:
+        _exclude([max(pair) for pair in pairs], groups)
+    sender, receiver = (ranks[worker] for worker in pairs[0])
+    raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
 
 
 def transport_vote(
