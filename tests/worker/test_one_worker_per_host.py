@@ -117,7 +117,8 @@ def on_bare_tensors(rank: int, _workers: int, hosts: str) -> tuple[list[float], 
     """Connect in another thread, as an autotuned plan does. Return the extremes of the means, and the bytes of a pass."""
     weight = torch.zeros(64, 64, 8, 8).to(memory_format=torch.channels_last)
     tensors = {"weight": nn.Parameter(weight), "half": nn.Parameter(torch.zeros(64, 64, dtype=torch.bfloat16))}
-    plan, parameters = loops.plan("four_bits"), describe_parameters(tensors, dict.fromkeys(tensors, ()))
+    plan = loops.plan("compress = 4bit, equilibrate = none")  # Only the leaders exchange the norms.
+    parameters = describe_parameters(tensors, dict.fromkeys(tensors, ()))
     with on_host(hosts, rank), ThreadPoolExecutor() as background:
         worker = background.submit(start_worker, plan, TrainingObjects(), parameters).result()
     for _ in range(2):
