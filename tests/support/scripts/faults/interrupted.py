@@ -175,6 +175,7 @@ def member(job, log):
         if job.get("pauses_for_leave"):
             pause_for_leave(membership, log)
         time.sleep(0.02)
-    states = [e.unscaled()[:5].tolist() for e in entries(relaxed._worker.connection) if e.key.startswith("state/")]
+    kept = (e for e in entries(relaxed._worker.connection) if not e.is_error_state(relaxed._worker.scheduled))
+    states = [e.unscaled()[:5].tolist() for e in kept if e.key.startswith("state/")]
     relaxed.detach()
     log("detached", weights=[p.flatten()[:5].tolist() for p in model.parameters()], states=states)
