@@ -11,7 +11,7 @@ from relaxc.predict.efficiency import ALONE
 LEFT_OUT = {
     "four_bits": ["wide"],
     "three_bits": ["wide", "bert_tiny"],
-    "late_updates": ["wide", "smollm2"],
+    "late_updates": ["wide", "real"],
     "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
     "bf16": ["muon", "bf16_gradients", "vocabulary", "wide", "smollm2", "bert_tiny",
