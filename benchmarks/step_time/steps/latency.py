@@ -21,6 +21,8 @@ from benchmarks.support.results import Results, Row
 RESULTS = Results.beside(__file__)
 METHODS = {"late_updates": Method("late_updates"), "without the vocabulary": Method("relax with late_updates")}
 CLUSTER = Cluster(hosts=4, mbit=10_000, delay="200ms", seconds=0.2)
+WARM_UP = 10
+"""The steps before the timed period, in which TCP opens its window."""
 
 
 def step_seconds() -> Row:
@@ -28,7 +30,7 @@ def step_seconds() -> Row:
     period, seconds = period_of("late_updates", CLUSTER.hosts), {}
     for name, method in METHODS.items():
         torch.manual_seed(0)
-        seconds[name] = mean_seconds(make_step(method, gpt2(SCALE, CLUSTER.seconds), SCALE), period, period)
+        seconds[name] = mean_seconds(make_step(method, gpt2(SCALE, CLUSTER.seconds), SCALE), WARM_UP, period)
     return seconds
 
 
