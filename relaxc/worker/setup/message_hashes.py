@@ -31,7 +31,8 @@ class MessageHashes(NamedTuple):
 
 def hash_messages(schedule: Schedule) -> MessageHashes:
     """Hash the tags and the sizes of the messages of a schedule, for each peer and each direction."""
-    sent, received = defaultdict(list), defaultdict(list)
+    sent: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    received: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for piece in schedule.pieces:
         for action in (action for phase in piece.phases for action in phase):
             if action.kind in (ActionKind.SEND, ActionKind.RECEIVE):
