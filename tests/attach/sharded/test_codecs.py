@@ -96,7 +96,7 @@ RUNS = [
     Run(ADAM_MOMENTUM, adam),
     Run("relax weights { compress = 8bit, topology = ring }", evaluate=True),
     Run("relax gradients { compress = 4bit, delay = 1 }"),
-    Run("late_updates", evaluate=True),
+    Run("relax with late_updates { compress = 2bit }", evaluate=True),  # A block of `fitted` spans both shards.
     Run("relax updates { every = 2, delay = 1, compress = 4bit }", evaluate=True),
     Run("relax gradients { compress = 1bit, feedback = capped }", overflow=True),
 ]

@@ -33,7 +33,7 @@ def after_a_spike(rank: int, _workers: int, folder: Path) -> None:
         optimizer.step()
     assert norms[2] > 100 * norms[1] and norms[3] < 3 * norms[1]
 
-    saved = {key: value for key, value in relaxed.state_dict().items() if key.startswith("state/last/")}
+    saved = {key: value for key, value in relaxed.state_dict().items() if key.startswith("state/last_size/")}
     assert saved and not any(isinstance(value, DTensor) for value in saved.values())
     dcp.save(saved, checkpoint_id=folder)
     loaded = {key: torch.zeros_like(value) for key, value in saved.items()}
