@@ -16,5 +16,5 @@ WITHOUT_CURES = "compress = quadratic(3)"
 """A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the stress tests."""
 PLAIN_WIDTHS = ("compress = 4bit", "compress = 3bit", "compress = 2bit")
 """The shortest specs that a user can write. They run only on the stress tests."""
-WITH_SCALES = "compress = 2bit, equilibrate = 32"
-ONLY_ON_STRESS_TESTS = (WITHOUT_CURES, *PLAIN_WIDTHS, WITH_SCALES)
+WITHOUT_SCALES = "compress = 2bit, equilibrate = none"
+ONLY_ON_STRESS_TESTS = (WITHOUT_CURES, WITHOUT_SCALES, *PLAIN_WIDTHS)

@@ -22,7 +22,7 @@ from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.loss_ratios import stress_result
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.specs import WITH_SCALES, WITHOUT_CURES
+from benchmarks.convergence.specs import WITHOUT_CURES, WITHOUT_SCALES
 from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data
@@ -185,7 +185,7 @@ def test_a_stress_test_shows_the_faults_of_a_plain_codec(name: str) -> None:
 @pytest.mark.parametrize("name", ["half_dense_targets", "half_dense_targets_transposed", "half_dense_experts"])
 def test_scales_cure_the_weak_rows_of_a_stress_test(name: str) -> None:
     task = replace(TASKS[name], steps=120)
-    assert train(Run(task, WITH_SCALES)).loss < train(Run(task, "compress = 2bit")).loss / 2
+    assert train(Run(task, "compress = 2bit")).loss < train(Run(task, WITHOUT_SCALES)).loss / 2
 
 
 def test_a_stress_test_has_an_efficiency_if_the_loss_of_ddp_still_falls(

@@ -25,6 +25,8 @@ COMPENSATED_DELAY = "gradients_late"
 FITTED_WIDTHS = (2, 3, 4)
 """The widths that stand for `fitted` in `relax gradients`. With so few bits, a code of fixed length rounds the
 neighbours of a large element to 0 (see the stress tests in benchmarks/convergence/RESULTS.md)."""
+DEFAULT_GAP = 32.0
+"""The value of `equilibrate` that these widths imply."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,10 @@ def _gradients(clauses: Clauses, names: FileNames) -> str:
 
 
 def _implied_by_width(clauses: Clauses, names: FileNames) -> Clauses:
-    """Without a delay, let a width such as `3bit` stand for `fitted(3)`, and `feedback = auto` for `capped`."""
+    """Without a delay, let a width such as `3bit` stand for `fitted(3)`, with the other clauses of the default plans.
+
+    These are `feedback = capped` and `equilibrate`, unless the statement sets them itself.
+    """
     compress, feedback = clauses.get("compress"), clauses.get("feedback")
     if compress is None or _delay(clauses, names) != 0:
         return {}
@@ -95,6 +100,8 @@ def _implied_by_width(clauses: Clauses, names: FileNames) -> Clauses:
     implied = {"compress": tree.Clause(span, "compress", span, codec)}
     if feedback is None or ValueReader(names, {}, Collector()).feedback(feedback.value) is Feedback.AUTO:
         implied["feedback"] = tree.Clause(span, "feedback", span, tree.Name(span, Feedback.CAPPED.value))
+    if "equilibrate" not in clauses:
+        implied["equilibrate"] = tree.Clause(span, "equilibrate", span, number_node(DEFAULT_GAP, span))
     return implied
 
 

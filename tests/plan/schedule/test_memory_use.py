@@ -46,7 +46,7 @@ def test_the_recommended_specs_add_few_bytes_with_4_workers(spec: str, most: flo
 
 def test_scales_add_their_norms_and_the_values_of_one_measurement() -> None:
     """The four matrices of each of the 12 layers have 16 times the width as rows and columns."""
-    added = count("compress = 4bit, equilibrate = 32", 4)[-1] - count("compress = 4bit", 4)[-1]
+    added = count("compress = 4bit", 4)[-1] - count("compress = 4bit, equilibrate = none", 4)[-1]
     assert added * sum(p.elements for p in GPT2) == pytest.approx(12 * 16 * 768 * (4 + 8) + 8 * 2**20)
 
 

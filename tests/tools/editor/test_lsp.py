@@ -172,7 +172,7 @@ def test_half_written_text_gets_answers(editor: Editor) -> None:
 
 FAMILIES = {
     "exact": ("relax gradients", "6 bytes per iteration (100 % of DDP's)", "0,"),
-    "compressed": ("relax gradients { compress = 4bit }", "0.753 bytes per iteration (12.5 %", "0,"),
+    "compressed": ("relax gradients { compress = 4bit }", "0.754 bytes per iteration (12.6 %", "0,"),
     "delayed": ("relax gradients { compress = bf16, delay = 2 }", "3 bytes per iteration (50 %", "2,"),
     "local steps": ("relax with local_sgd { period = 8 }", "0.75 bytes per iteration (12.5 %", "0,"),
     "DiLoCo": ("relax with diloco { period = 50, momentum = 0.5 }", "0.12 bytes per iteration (2 %", "0,"),
