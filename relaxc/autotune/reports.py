@@ -21,13 +21,13 @@ import torch.distributed as dist
 
 from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
 from relaxc.autotune.traffic import ExchangeSize, device_for
-from relaxc.base.torch_compat.distributed import PrefixStore, Store, default_group, default_store, timeout_of
+from relaxc.base.torch_compat.distributed import PrefixStore, default_group, default_store, timeout_of
 from relaxc.comm.collectives import own_calls
 from relaxc.comm.failure import first_line
 from relaxc.comm.failure_detector import Poller, host_id
 from relaxc.comm.rendezvous import Rendezvous, measure_latency, own_client, to_timedelta
+from relaxc.comm.store_reads import peek
 
-ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two polls of the store. The pause doubles after each poll."""
 SECONDS_BETWEEN_REPORTS, SECONDS_WHILE_PREPARING = 1.0, 0.1
@@ -159,7 +159,7 @@ class ReportRound:
 
     def _merge(self, place: Rendezvous) -> StepReport | None:
         store = place.store
-        lines = _peek(store, f"reports/{self._number}").splitlines()
+        lines = (peek(store, f"reports/{self._number}") or b"").splitlines()
         if len(lines) < place.workers:
             return None
         merged = merge([msgspec.json.decode(line, type=StepReport) for line in lines])
@@ -170,14 +170,8 @@ class ReportRound:
         return merged
 
     def _fetch(self, place: Rendezvous) -> StepReport | None:
-        value = _peek(place.store, f"merged/{self._number}")
+        value = peek(place.store, f"merged/{self._number}")
         return msgspec.json.decode(value, type=StepReport) if value else None
-
-
-def _peek(store: Store, key: str) -> bytes:
-    """Return the value of a key, or no bytes. This takes one round trip, where `check` and `get` take three."""
-    value = store.compare_set(key, ABSENT, ABSENT)  # For a missing key, it sets nothing and returns the expected value.
-    return b"" if value == ABSENT.encode() else value
 
 
 class Reports:

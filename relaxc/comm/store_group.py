@@ -11,7 +11,7 @@ from datetime import timedelta
 import torch
 
 from relaxc.base.torch_compat.distributed import Store
-from relaxc.comm.group_addresses import read_keys
+from relaxc.comm.store_reads import read_keys
 
 PART_BYTES = 1 << 22
 """A message is cut into parts of this size, since a TCPStore refuses a value of more than 8 MB."""

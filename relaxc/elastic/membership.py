@@ -38,10 +38,11 @@ from relaxc.comm.failure_detector import (
 from relaxc.comm.group_addresses import lazy_gloo
 from relaxc.comm.network_interface import use_interface
 from relaxc.comm.rendezvous import Rendezvous, to_timedelta
+from relaxc.comm.store_reads import peek
 from relaxc.elastic.agreement import Agreement, Request
 from relaxc.elastic.protocol import LEFT, View
 from relaxc.elastic.replica import Replica, ShardedReplica, wait_before_joining
-from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
+from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store
 from relaxc.elastic.verdicts import Limits, Timers
 from relaxc.elastic.watcher import EXIT_TIMEOUT, Watcher, poll_interval
 from relaxc.errors import ExchangeError
@@ -360,7 +361,7 @@ class Membership:
         key = f"start/{self._member.process.host}/{self._slot}"
         start = None
         if (agreement := self.watcher.agreement) is None:
-            previous = self._try_store(lambda store: read(store, key))
+            previous = self._try_store(lambda store: peek(store, key))
             start = wait_before_joining(previous or b"", self._member.name, self._member.process)
             member = msgspec.structs.replace(
                 self._member, min_workers=self.min_workers, signature_hash=hash_of(self.signature)

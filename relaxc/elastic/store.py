@@ -21,6 +21,7 @@ import msgspec
 from relaxc.base.torch_compat.distributed import PrefixStore, Store, TCPStore
 from relaxc.comm.failure import first_line
 from relaxc.comm.process_groups import RecoverableStore
+from relaxc.comm.store_reads import peek
 from relaxc.elastic.protocol import Record, View
 
 WAIT_INTERVAL = 0.05
@@ -33,8 +34,6 @@ CALL_TIMEOUT = 10.0
 """Seconds without an answer after which a connection to the store is given up. Each new attempt waits twice as long."""
 UNAVAILABLE_AFTER = 2.0
 """Seconds without an answer after which the store counts as unavailable."""
-ABSENT = b"\0absent"
-"""No key has this value."""
 RECORDS = msgspec.json.Decoder(Record)
 T = TypeVar("T")
 
@@ -92,12 +91,6 @@ class StoreConnection:
             self.error = self.error or first_line(str(error))
         finally:
             self.store = None
-
-
-def read(store: Any, key: str) -> bytes | None:
-    """Return the value of `key`, or None, in one round trip. `get` takes two, and would wait for a missing key."""
-    value = bytes(store.compare_set(key, ABSENT, ABSENT))
-    return None if value == ABSENT else value
 
 
 def serve(port: int, listener: socket.socket | None = None) -> TCPStore:
@@ -188,12 +181,19 @@ class RunStore:
     def get(self, key: str) -> bytes:
         """Return the value of `key`, or empty bytes if the key is missing."""
         started = time.monotonic()
-        value = self._call(lambda store: read(store, key))
+        value = self._call(lambda store: peek(store, key))
         self.latency = min(self.latency, (time.monotonic() - started) / 2)
         return value or b""
 
     def set(self, key: str, value: bytes) -> None:
         self._call(lambda store: store.set(key, value))
+
+    def delete(self, key: str) -> None:
+        self._call(lambda store: store.delete_key(key))
+
+    def list_keys(self) -> list[str]:
+        """Return the keys of the run, or no keys with a version of torch that can't list them."""
+        return self._call(lambda store: store.list_keys() if hasattr(store, "list_keys") else [])
 
     def append(self, view: int, records: Sequence[Record]) -> None:
         """Append records to a log. They begin with a new line, since the line before them may be cut short."""
@@ -313,7 +313,7 @@ class ViewStore(RecoverableStore):
         self._call(lambda store: store.set(self._prefix + key, value))
 
     def get(self, key: str) -> bytes:
-        while (value := self._call(lambda store: read(store, self._prefix + key))) is None:
+        while (value := self._call(lambda store: peek(store, self._prefix + key))) is None:
             self.wait([key])
         return value
 
@@ -322,6 +322,9 @@ class ViewStore(RecoverableStore):
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         return self._call(lambda store: store.multi_get([self._prefix + key for key in keys]))
+
+    def append(self, key: str, value: str) -> None:
+        self._call(lambda store: store.append(self._prefix + key, value))
 
     def add(self, key: str, value: int) -> int:
         return int(self._call(lambda store: store.add(self._prefix + key, value)))

@@ -3,8 +3,9 @@
 A worker requests a match for each round of an exchange, and sends nothing before it is matched. So it can withdraw a
 request. There are two kinds of requests:
 
-Known peers, such as the neighbours in a ring. Each worker publishes how many rounds it has requested. A round starts
-when all its members have requested it.
+Known peers, such as the neighbours in a ring. A round starts when all its members have requested it. They share a
+key for this round, so a poll takes one round trip, however many they are. Rank 3 appends `+3` to the key when it
+requests the round, and `-3` when it has started the round. The last member to start deletes the key.
 
 Any ready peer (`ready_pairs`). Each worker has a key `pair/EXCHANGE/RANK` with one of these values:
 
@@ -16,10 +17,14 @@ Any ready peer (`ready_pairs`). Each worker has a key `pair/EXCHANGE/RANK` with 
 Of two waiting neighbours, the higher rank claims the lower one, with two atomic compare-and-set operations. For
 example, rank 0 has `wait:7` and rank 1 has `wait:4`. Rank 1 changes its own key to `busy:4`, and then the key of rank 0
 to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rounds 7 and 4.
+
+A poll reads only a few random neighbours, so its cost doesn't grow with the workers. No rank is favoured: a high rank
+may claim most of the neighbours that it reads, and a low rank may be claimed by most of those that read it.
 """
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from collections import Counter
@@ -27,15 +32,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
-
 from relaxc.comm.failure import LOST_WORKER_HELP, STORE_HOST
 from relaxc.comm.failure_detector import FailureDetector, Poller
 from relaxc.comm.process_groups import RecoverableStore
-from relaxc.errors import ExchangeError, WorkerLost
-
-POLL_INTERVAL = 0.005
-"""Seconds between two checks of a barrier."""
+from relaxc.comm.store_reads import peek
+from relaxc.errors import ExchangeError
+from relaxc.worker.asynchronous.barrier import Barrier, excluded_by_others
 
 MIN_POLL_INTERVAL = 0.001
 MAX_POLL_INTERVAL = 0.03
@@ -49,72 +51,9 @@ URGENT_POLL_INTERVAL = 0.005
 """Seconds between two polls while training waits for the result."""
 YIELD_FOR = MAX_POLL_INTERVAL
 """Seconds for which a new request lets waiting peers of higher rank claim it, before it claims one of lower rank."""
+SAMPLED_CANDIDATES = 4
+"""A request for any ready peer reads the keys of at most this many candidates in one poll."""
 IDLE = "idle"
-
-
-class Barrier:
-    def __init__(self, store: Any, detector: FailureDetector, timeout: float) -> None:
-        self.reached = 0
-        """How often this worker has reached the barrier."""
-        self._store = store
-        self._detector = detector
-        self._timeout = timeout
-
-    def any_waiting(self, ranks: Iterable[int]) -> bool:
-        """Whether one of `ranks` waits at the next barrier, so that it starts no exchange."""
-        return any(self._has_reached(self.reached + 1, r) for r in ranks if r not in self._detector.lost)
-
-    def wait(self, on_wait: Callable[[], None]) -> tuple[int, ...]:
-        """Wait until all workers that are not lost have called this method equally often, and return their ranks.
-
-        `on_wait` is called repeatedly, and may raise an error to end the wait. Raises ExchangeError: RX0624 if the
-        others went on without this worker, RX0629 if a worker neither trains nor comes.
-        """
-        self.reached += 1
-        detector = self._detector
-        key = f"members/{self.reached}"
-        self._store.set(f"barrier/{self.reached}/{detector.rank}", "1")
-        with detector.waiting() as wait:
-            while not self._store.check([key]):
-                wait.ranks = [
-                    r for r in wait.ranks if r not in detector.lost and not self._has_reached(self.reached, r)
-                ]
-                if not wait.ranks:
-                    break
-                on_wait()
-                if time.monotonic() - wait.since > self._timeout:
-                    self._refuse_idle(wait.ranks)
-                time.sleep(POLL_INTERVAL)
-        # The first worker to leave fixes the members, since workers read a verdict at slightly different times.
-        alive = msgspec.json.encode([r for r in range(len(detector.processes)) if r not in detector.lost]).decode()
-        members = msgspec.json.decode(self._store.compare_set(key, "", alive), type=tuple[int, ...])
-        if detector.rank not in members:
-            raise excluded_by_others(detector)
-        return members
-
-    def _has_reached(self, barrier: int, rank: int) -> bool:
-        return bool(self._store.check([f"barrier/{barrier}/{rank}"]))
-
-    def _refuse_idle(self, ranks: Iterable[int]) -> None:
-        """Raises RX0629 if one of `ranks` answers, but its loop has had no event for the timeout."""
-        for rank in ranks:
-            history = self._detector.tracker[self._detector.processes[rank]]
-            if history.no_answer is None and history.answer is not None and history.answer.idle > self._timeout:
-                message = (
-                    f"rank {self._detector.rank}: rank {rank} is alive, but has made no step and not joined the "
-                    f"collective call for {self._timeout:g} s"
-                )
-                help = "call consensus(), state_dict(), detach() and similar functions on all workers, equally often"
-                raise WorkerLost("RX0629", message, help)
-
-
-def excluded_by_others(detector: FailureDetector) -> ExchangeError:
-    reason = detector.lost.get(detector.rank, "it was lost")
-    return WorkerLost(
-        "RX0624",
-        f"rank {detector.rank}: the other workers continue without this worker, since {reason}",
-        "restart all workers from a checkpoint to have it back; with relaxc.membership it would join again",
-    )
 
 
 @dataclass(frozen=True)
@@ -153,10 +92,10 @@ class Matchmaker:
         self._requested_at: dict[str, float] = {}
         self._match_counts: Counter[tuple[str, int]] = Counter()
         """By exchange and rank, how often the two were matched."""
-        self._existing_keys: set[str] = set()
         self._published_rounds: dict[str, int] = {}
-        self._seen_rounds: dict[str, int] = {}
-        """By key, the number of rounds that a peer had requested when the key was last read. It only grows."""
+        self._requested_by: dict[str, tuple[int, set[int]]] = {}
+        """By exchange, a round and the ranks that had requested it when its key was last read."""
+        self._random = random.Random(self._rank)  # The script's own random numbers must not change.
         self._lock = threading.RLock()
         self._poll_started = 0.0
         self._store_call_since: float | None = None
@@ -212,21 +151,29 @@ class Matchmaker:
         with self._lock:
             self._requests.clear()
             self._match_counts.clear()
-            self._existing_keys.clear()
             self._published_rounds.clear()
-            self._seen_rounds.clear()
+            self._requested_by.clear()
             self.generation = self.barrier.reached
 
     def members_are_ready(self, request: MatchRequest) -> bool:
         """Whether all members that are alive have requested the round. False for a request to any ready peer."""
         with self._lock:
-            return request.members is not None and all(self._has_requested(r, request) for r in self.missing(request))
+            if request.members is None:
+                return False
+            if self.missing(request):
+                self._read_requests(request)
+            return not self.missing(request)
 
     def missing(self, request: MatchRequest) -> list[int]:
-        """Return the ranks that a request waited for in the last poll. Any thread may call this method."""
+        """Return the ranks that a request waited for in the last poll. Any thread may call this method.
+
+        A request for any ready peer waits only for the first few candidates that follow this rank and aren't lost.
+        """
         ranks = [r for r in request.members or request.candidates if r != self._rank and r not in self.detector.lost]
-        keys = {r: self._key_of("rounds", request.exchange, r) for r in ranks}
-        return [r for r in ranks if self._seen_rounds.get(keys[r], 0) <= request.round]
+        if request.members is None:
+            return sorted(ranks, key=lambda rank: (rank < self._rank, rank))[:SAMPLED_CANDIDATES]
+        round, requested = self._requested_by.get(request.exchange, (-1, set()))
+        return [rank for rank in ranks if round != request.round or rank not in requested]
 
     @property
     def store_is_unavailable(self) -> bool:
@@ -271,40 +218,57 @@ class Matchmaker:
             if match is not None:
                 del self._requests[exchange]
                 request.on_match(match)
+                if not is_any:
+                    self._publish_start(request)
 
     def announce_abort(self, exchange: str, round: int) -> None:
         """Tell the peers that this worker sends no more messages of its round."""
-        self._publish(self._key_of("aborted", exchange, self._rank), str(round))
+        self._append(f"aborted/{exchange}", f"{self._rank}:{round}")
 
     def any_aborted(self, exchange: str, peers: Iterable[tuple[int, int]]) -> bool:
         """Whether one of the peers of a `Match` has aborted its round."""
-        return any(self._read(self._key_of("aborted", exchange, rank)) == str(round) for rank, round in peers)
+        aborted = set(self._read(f"aborted/{exchange}").split())
+        return any(f"{rank}:{round}" in aborted for rank, round in peers)
 
     # --- known peers
 
     def _publish_round(self, request: MatchRequest) -> None:
         if request.members is not None and self._published_rounds.get(request.exchange) != request.round:
-            self._publish(self._key_of("rounds", request.exchange, self._rank), str(request.round + 1))
+            self._append(self._round_key(request), f"+{self._rank}")
             self._published_rounds[request.exchange] = request.round
 
     def _match_known_peers(self, request: MatchRequest) -> Match | None:
         assert request.members is not None
         self._publish_round(request)
-        peers = [r for r in request.members if r != self._rank and r not in self.detector.lost]
-        if [r for r in peers if not self._has_requested(r, request)]:  # reads all peers, since `missing` needs them
+        self._read_requests(request)
+        if self.missing(request):
             return None
+        peers = [r for r in request.members if r != self._rank and r not in self.detector.lost]
         return Match(tuple((r, request.round) for r in peers), request.round)
 
-    def _has_requested(self, rank: int, request: MatchRequest) -> bool:
-        key = self._key_of("rounds", request.exchange, rank)
-        if self._seen_rounds.get(key, 0) <= request.round:
-            self._seen_rounds[key] = int(self._read(key) or 0)
-        return self._seen_rounds[key] > request.round
+    def _read_requests(self, request: MatchRequest) -> None:
+        self._requested_by[request.exchange] = request.round, self._ranks_with("+", request)
+
+    def _publish_start(self, request: MatchRequest) -> None:
+        """Note that this worker no longer needs the key of its round. Delete the key if no other member needs it."""
+        assert request.members is not None
+        key = self._round_key(request)
+        self._append(key, f"-{self._rank}")
+        if self._ranks_with("-", request).union(self.detector.lost).issuperset(request.members):
+            self.store.delete_key(f"{self.generation}/{key}")
+
+    def _ranks_with(self, sign: str, request: MatchRequest) -> set[int]:
+        return {int(entry[1:]) for entry in self._read(self._round_key(request)).split() if entry[0] == sign}
+
+    @staticmethod
+    def _round_key(request: MatchRequest) -> str:
+        """Return the key of a round. The lowest member is part of it, since a round may have several separate pairs."""
+        return f"rounds/{request.exchange}/{request.round}/{min(request.members or [0])}"
 
     # --- any ready peer
 
     def _match_any_ready(self, request: MatchRequest, claim: bool) -> Match | None:
-        own_key = self._key_of("pair", request.exchange, self._rank)
+        own_key = self._pair_key(request, self._rank)
         waiting = f"wait:{request.round}"
         value = self._read(own_key) or IDLE
         if value.startswith("met:"):
@@ -319,13 +283,15 @@ class Matchmaker:
         if value != waiting:
             self._publish(own_key, waiting)
         # Nobody waits for a worker that fails between two rounds, so the detector also checks the next candidate.
-        self.detector.ask_soon([min(candidates, key=lambda rank: (rank < self._rank, rank))])
-        return self._claim(request, own_key, waiting, candidates) if claim else None
+        self.detector.ask_soon(self.missing(request)[:1])
+        if not claim:
+            return None
+        sample = self._random.sample(candidates, min(SAMPLED_CANDIDATES, len(candidates)))
+        return self._claim(request, own_key, waiting, sample)
 
     def _claim(self, request: MatchRequest, own_key: str, waiting: str, candidates: list[int]) -> Match | None:
         """Claim a waiting candidate of lower rank. Returns None if there is none, or if another worker was faster."""
-        lower = _rotate([r for r in candidates if r < self._rank], request.round)
-        keys = {r: self._key_of("pair", request.exchange, r) for r in lower}
+        keys = {r: self._pair_key(request, r) for r in candidates if r < self._rank}
         claimable = {r: value for r, key in keys.items() if (value := self._read(key)).startswith("wait:")}
         if claimable and self._yields_to_higher_rank(request, [r for r in candidates if r > self._rank]):
             return None
@@ -344,24 +310,23 @@ class Matchmaker:
     def _yields_to_higher_rank(self, request: MatchRequest, higher: list[int]) -> bool:
         """Whether to let a waiting peer of higher rank claim this worker. Otherwise that peer could wait forever."""
         is_new = time.monotonic() - self._requested_at[request.exchange] < YIELD_FOR
-        return is_new and any(self._read(self._key_of("pair", request.exchange, r)).startswith("wait:") for r in higher)
-
-    # --- the store
+        return is_new and any(self._read(self._pair_key(request, r)).startswith("wait:") for r in higher)
 
     @staticmethod
-    def _key_of(kind: str, exchange: str, rank: int) -> str:
-        return f"{kind}/{exchange}/{rank}"
+    def _pair_key(request: MatchRequest, rank: int) -> str:
+        return f"pair/{request.exchange}/{rank}"
+
+    # --- the store
 
     def _publish(self, key: str, value: str) -> None:
         self.store.set(f"{self.generation}/{key}", value)
 
+    def _append(self, key: str, entry: str) -> None:
+        self.store.append(f"{self.generation}/{key}", f"{entry} ")
+
     def _read(self, key: str) -> str:
-        """Return the value of `key`, or "" if it does not exist. `store.get` alone would wait for it."""
-        if key not in self._existing_keys and not self.store.check([f"{self.generation}/{key}"]):
-            return ""
-        self._existing_keys.add(key)
-        value: bytes = self.store.get(f"{self.generation}/{key}")
-        return value.decode()
+        """Return the value of `key`, or "" if it does not exist."""
+        return (peek(self.store, f"{self.generation}/{key}") or b"").decode()
 
     def _compare_and_set(self, key: str, old: str, new: str) -> bool:
         return bool(self.store.compare_set(f"{self.generation}/{key}", old, new).decode() == new)
@@ -371,9 +336,3 @@ def store_lost(rank: int, state: str) -> ExchangeError:
     """Return the error for a lost store. `state` says whether its host has ended or does not answer."""
     help = f"if rank 0 has only finished first, end the script with dist.barrier(). Otherwise {LOST_WORKER_HELP}"
     return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", help)
-
-
-def _rotate(ranks: list[int], round: int) -> list[int]:
-    """Start with another rank in each round, so that none is preferred."""
-    start = round % len(ranks) if ranks else 0
-    return ranks[start:] + ranks[:start]

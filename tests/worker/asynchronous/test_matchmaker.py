@@ -19,7 +19,7 @@ from waiting import HANG, until
 
 from relaxc.comm.failure import FailureLog
 from relaxc.comm.failure_detector import FailureDetector, Tracker
-from relaxc.worker.asynchronous import matchmaking
+from relaxc.worker.asynchronous import barrier, matchmaking
 from relaxc.worker.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
 
 
@@ -93,14 +93,14 @@ def test_fixed_peers_start_when_all_have_requested_the_same_exchange(stores) -> 
 
 
 class Counting:
-    """A store that records the keys that are read."""
+    """A store that records the keys of the requests that take a round trip."""
 
     def __init__(self, store: Any) -> None:
         self._store, self.asked = store, []
 
-    def get(self, key: str) -> bytes:
+    def compare_set(self, key: str, expected: str, desired: str) -> bytes:
         self.asked.append(key)
-        return self._store.get(key)
+        return self._store.compare_set(key, expected, desired)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
@@ -112,7 +112,7 @@ def all_start(team: Team, number: int) -> None:
         started.wait()
 
 
-def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
+def test_a_waiting_request_polls_less_often_and_reads_one_key() -> None:
     """Polling every 10 ms would cost time of the training and of the store's host."""
     counting = Counting(PrefixStore("a", (store := dist.HashStore())))
     with Team([counting, *(PrefixStore("a", store) for _ in range(2))]) as team:
@@ -123,7 +123,7 @@ def test_a_waiting_request_polls_less_often_and_only_missing_peers() -> None:
         maker.poller.stop(HANG)
         counting.asked.clear()
         pauses = [maker._poll() for _ in range(30)]
-        assert counting.asked == ["0/rounds/place/2"] * 30
+        assert counting.asked == ["0/rounds/place/1/0"] * 30
         assert pauses == sorted(pauses) and pauses[-1] > 0.02
         assert not any(started.begun.is_set() for started in ahead)
 
@@ -264,7 +264,7 @@ def test_a_barrier_returns_the_members_that_are_alive(stores) -> None:
 def test_a_barrier_waits_beyond_its_timeout_for_a_worker_that_trains(stores, monkeypatch) -> None:
     """The barrier's clock is ahead by three times the timeout."""
     ahead = SimpleNamespace(monotonic=lambda: time.monotonic() + 3 * HANG, sleep=time.sleep)
-    monkeypatch.setattr(matchmaking, "time", ahead)
+    monkeypatch.setattr(barrier, "time", ahead)
     with Team(stores(2)) as team:
         waiting, other = team.makers
         team.sockets[1].record_event(7)
