@@ -44,6 +44,9 @@ class AsyncBlock(Protocol):
     def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
         """Start an exchange in iteration t and return its number."""
 
+    def skip_round(self, t: int) -> None:
+        """Note that an exchange is due in iteration t, but that the block isn't idle."""
+
 
 @dataclass(frozen=True)
 class DelayedEntry:
@@ -218,6 +221,7 @@ class _ControlEvaluation:
     def _starts_async(self, after: ControlPlan) -> bool:
         block = self._control.async_blocks[after.block]
         if not block.is_idle:
+            block.skip_round(self._t)
             return False
         self.rounds[after.block] = block.start_round(self._t, self.rounds)
         return True

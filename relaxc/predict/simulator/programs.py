@@ -75,6 +75,9 @@ class SimulatedAsyncExchange:
         self._started += 1
         return self.in_flight.number
 
+    def skip_round(self, t: int) -> None:
+        pass
+
 
 class SimulatedGroup:
     """Parameters that take the same path in every iteration. `flow` and `path` belong to the current iteration."""

@@ -29,6 +29,7 @@ from relaxc.plan.enums import ExchangeKind, OperationKind, Stage
 from relaxc.plan.manifest import OperationPlan, PathPlan, ProgramPlan
 from relaxc.plan.schedule.routes import Peers, PeerSchedule
 from relaxc.worker.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
+from relaxc.worker.asynchronous.round_rate import RoundRate
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.transfers import MAX_CACHED_JOBS, TransferCache
 
@@ -131,6 +132,7 @@ class AsyncExchange:
         self._cache = cache
         self._monitor = monitor
         self._rank = peer_schedules[0].rank
+        self._rate = RoundRate(self._rank)
         self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.delayed_operands}
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
@@ -166,8 +168,13 @@ class AsyncExchange:
         messages = {(transfer, bucket.index) for transfer in self.transfers for bucket in self.buckets}
         self.in_flight = AsyncWork(number, t, {**rounds, self.block: number}, not_encoded=messages)
         self.stats.started += 1
+        self._rate.count_due_round(t, has_started=True)
         self.on_event("start", self, self.in_flight, t)
         return number
+
+    def skip_round(self, t: int) -> None:
+        """Count a round that is due in iteration `t`, but can't start."""
+        self._rate.count_due_round(t, has_started=False)
 
     @property
     def is_idle(self) -> bool:
