@@ -21,8 +21,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from relaxc.comm.store_reads import peek
+
 STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
+MOST_POSITIONS = 4
+"""A worker reads the positions of at most this many awaited ranks, which follow its own rank. Each read takes a round
+trip, and meanwhile the thread can't answer the failure reports of other workers."""
 SAME_LOOP = (
     "let all workers leave the loop after the same step: all-reduce a decision that depends on a worker's own loss, "
     "weights or gradients. Give all workers the same number of batches"
@@ -114,9 +119,10 @@ class LoopWatch:
             return None
         own = replace(position, script_calls=calls)
         self._store.set(f"position/{self._rank}", msgspec.json.encode(own).decode())
-        for rank in awaited:
-            if self._store.check([key := f"position/{rank}"]):
-                other = msgspec.json.decode(self._store.get(key), type=Position)
+        following = sorted(awaited, key=lambda rank: (rank < self._rank, rank))
+        for rank in following[:MOST_POSITIONS]:
+            if value := peek(self._store, f"position/{rank}"):
+                other = msgspec.json.decode(value, type=Position)
                 if deadlock := _deadlock_between(self._rank, own, rank, other):
                     return deadlock
         return None

@@ -2,36 +2,65 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from typing import Any
+from unittest.mock import Mock, patch
 
 import loops
-import torch
 import torch.distributed as dist
 from pool import Pool
+from waiting import until
 
-from relaxc.comm.collectives import own_calls
-from relaxc.comm.deadlock import Deadlock, LoopEvent
+import relaxc
+from relaxc.comm import deadlock, failure
+from relaxc.comm.deadlock import LoopWatch
 
 
-def after_a_slow_start(rank: int, _workers: int) -> Deadlock | None:
-    """Rank 0 stalls in an all-gather of relaxc. Rank 1 later stalls in its first step, and waits for rank 0."""
-    relaxed = loops.attach("four_bits", torch.nn.Linear(8, 8))
-    watch, found = relaxed._worker.connection.failures.loop, None
-    with own_calls(dist.group.WORLD):
-        dist.all_gather([torch.zeros(1), torch.zeros(1)], torch.zeros(1))
-        if rank == 0:
-            with patch("relaxc.comm.deadlock.STALL", 0):
-                watch.find_deadlock([])
-    dist.barrier()
-    if rank == 1:
-        position, watch.count_calls = watch.position, lambda calls=watch.count_calls: calls() - 1  # without the barrier
-        watch.reach(0, LoopEvent.BACKWARD)
-        with patch("relaxc.comm.deadlock.STALL", 0):
-            found = watch.find_deadlock([0])
-        watch.position = position
-    relaxed.detach()
-    return found
+def after_a_slow_start(rank: int, _workers: int) -> None:
+    """Rank 0 stalls in relaxc's all-gather at the end of attach. Later rank 1 stalls in a step, and waits for rank 0."""
+    all_gather, find_deadlock, searches = dist.all_gather, LoopWatch.find_deadlock, list[set[int]]()
+    store = dist.distributed_c10d._get_default_store()
+
+    def slow_all_gather(*arguments: Any) -> None:
+        all_gather(*arguments)
+        searches.clear()
+        until(lambda: len(searches) > 2 or rank == 1)
+
+    def counted_search(watch: LoopWatch, awaited: set[int]) -> Any:
+        if (
+            rank == 0 and is_attached
+        ):  # Its stall in the step is shorter than STALL, so its position stays in the store.
+            return None
+        found = find_deadlock(watch, awaited)
+        searches.append(awaited)
+        if rank == 1 and is_attached and searches.count({0}) > 2:
+            store.set("rank 1 has searched", "")
+        return found
+
+    is_attached, module = False, loops.mlp()
+    with (
+        patch.object(deadlock, "STALL", 0),
+        patch.object(failure, "POLL_INTERVAL", 0.01),
+        patch.object(LoopWatch, "find_deadlock", counted_search),
+    ):
+        model = relaxc.DistributedDataParallel(module, spec=loops.plan("four_bits"))
+        with patch.object(dist, "all_gather", slow_all_gather):
+            model.attach(loops.sgd(module))
+        is_attached = True
+        loss = loops.loss(model, loops.batch(rank, 0))
+        until(lambda: rank == 1 or store.check(["rank 1 has searched"]))
+        loss.backward()
+        model.detach()
 
 
 def test_a_slow_start_is_no_deadlock(pool: Pool) -> None:
-    assert pool.run(after_a_slow_start, 2) == [None, None]
+    pool.run(after_a_slow_start, 2)
+
+
+def test_a_search_for_a_deadlock_reads_the_positions_of_only_a_few_workers() -> None:
+    """With 127 reads of 100 ms each, the worker would miss the 5 s in which it must answer a failure report."""
+    store = Mock(wraps=dist.HashStore())
+    watch = LoopWatch(store, rank=126)
+    watch.count_calls = lambda: 0
+    with patch.object(deadlock, "STALL", 0):
+        assert watch.find_deadlock(set(range(128)) - {126}) is None
+    assert [call.args[0] for call in store.compare_set.call_args_list] == [f"position/{r}" for r in (127, 0, 1, 2)]
