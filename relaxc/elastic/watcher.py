@@ -14,6 +14,7 @@ from relaxc.comm.failure_detector import (
     Tracker,
 )
 from relaxc.elastic.agreement import Agreement
+from relaxc.elastic.old_views import OldViews
 from relaxc.elastic.protocol import (
     Record,
     Tally,
@@ -53,6 +54,7 @@ class Watcher:
         self.tally = Tally(View(0))
         """The summary of the log that was read last."""
         self.store = store
+        self._old_views = OldViews(store)
         self._tracker = tracker
         self._timeout = timeout
         self._log_text = b""
@@ -146,9 +148,17 @@ class Watcher:
             if self.store.published != agreement.view:  # the log has the reason, if this worker was excluded
                 agreement.step(self._read_log(agreement.view), self.iteration, is_training=False)
                 agreement.publish(agreement.view, self.iteration)
-            current, detector = self.watched or (None, None)
-            if current and detector and detector.rank == 0 and current.view == agreement.view and current.begun:
+            if self._leads_training(agreement):
                 self.store.set("iteration", b"%d" % self.iteration)
+        if self._leads_training(agreement) and agreement.request is None:
+            self._old_views.delete_some(agreement.view.number)
+
+    def _leads_training(self, agreement: Agreement) -> bool:
+        """Whether this worker is rank 0 of the newest view, and has begun to train in it."""
+        if self.watched is None:
+            return False
+        current, detector = self.watched
+        return detector.rank == 0 and current.view == agreement.view and current.begun > 0
 
     def _read_log(self, view: View) -> Tally:
         text = self.store.get(f"log/{view.number}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Any
@@ -55,6 +56,31 @@ def test_many_changes_leak_no_threads_or_files(pool: Pool) -> None:
         before, after = counts[5:15], counts[-10:]
         assert min(threads for threads, _ in after) <= max(threads for threads, _ in before)
         assert min(files for _, files in after) <= max(files for _, files in before)
+
+
+def keys_after_changes(rank: int, workers: int, port: int) -> set[str]:
+    """Return the views and the logs that have keys in the store, once rank 0 has deleted those of view 4."""
+    membership = join(rank, port, min_workers=workers)
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan("swarm").attach(model, optimizer, membership=membership)
+    for iteration in range(5):
+        membership.current.has_ended = iteration > 0
+        loops.step(model, optimizer, rank, iteration)
+        dist.barrier()
+
+    def views() -> set[str]:
+        return {match[0] for key in membership.store.list_keys() if (match := re.match(r"(view|log)/\d+", key))}
+
+    until(lambda: views() <= {"view/5", "log/3", "log/4", "log/5"})
+    found = views()
+    dist.barrier()
+    relaxed.detach()
+    return found
+
+
+def test_the_keys_of_old_views_are_deleted(pool: Pool) -> None:
+    assert all({"view/5", "log/4"} <= views for views in pool.run(keys_after_changes, 2, free_port()))
 
 
 def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
