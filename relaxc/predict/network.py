@@ -56,6 +56,8 @@ class Network:
     """The fraction of the packets between hosts that is lost."""
     offload: LinearCost | None = None
     """A copy between a worker's device and the CPU, in one direction. None unless the workers offload."""
+    has_nccl_ring: bool = False
+    """Whether NCCL runs the uncompressed all-reduces. Otherwise Gloo does."""
 
     @property
     def rate(self) -> float:
@@ -101,20 +103,23 @@ def tcp_seconds_per_byte(loss: float, latency: float) -> float:
 def all_reduce_cost(network: Network, workers: int) -> LinearCost:
     """The cost of an uncompressed all-reduce by the bytes of its buffer.
 
-    Gloo's ring has 2 (n - 1) steps over its slowest link. Each step takes a round trip, because the sender waits until
-    the receiver is ready. In a round trip at most RING_WINDOW bytes are sent.
+    A ring has 2 (n - 1) steps over its slowest link. With Gloo each step takes a round trip, because the sender waits
+    until the receiver is ready, and at most RING_WINDOW bytes are sent in a round trip. NCCL sends without waiting, and
+    is assumed to fill the link.
     """
     if workers == 1:
         return LinearCost(0.0, 0.0)
     steps = 2 * (workers - 1)
     round_trip, each = _slowest_of_ring(network, workers)
+    if network.has_nccl_ring:
+        return LinearCost(steps * round_trip / 2, steps / workers * each)
     return LinearCost(steps * round_trip, steps / workers * max(round_trip / RING_WINDOW, each))
 
 
 def ring_utilization(network: Network, workers: int) -> float:
-    """The fraction of the bandwidth that an all-reduce can use with RING_WINDOW bytes in a round trip."""
+    """The fraction of the bandwidth that an all-reduce can use. Gloo sends RING_WINDOW bytes in a round trip."""
     round_trip, each = _slowest_of_ring(network, workers)
-    return min(each * RING_WINDOW / round_trip, 1.0) if round_trip else 1.0
+    return min(each * RING_WINDOW / round_trip, 1.0) if round_trip and not network.has_nccl_ring else 1.0
 
 
 def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:

@@ -10,7 +10,6 @@ from benchmarks.support.training import DDP, NO_EXCHANGE
 RESULTS = Results.beside(__file__)
 METHODS = {spec: Method(spec) for spec in (NO_EXCHANGE, DDP, "four_bits", "late_updates")}
 CLUSTERS = (
-    Cluster(hosts=2, mbit=10_000, delay="25ms", seconds=0.1),
     Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5),
     Cluster(hosts=2, mbit=1000, delay="200us", seconds=0.5, per_host=4),
 )

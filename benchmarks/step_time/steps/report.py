@@ -8,8 +8,8 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from relaxc.predict.efficiency import measured, shipped
 
-SCRIPTS = ("links", "latency", "link_limit", "tracing", "processor_time", "overhead")
-LINKS, LATENCY, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
+SCRIPTS = ("links", "full_size", "latency", "link_limit", "tracing", "processor_time", "overhead")
+LINKS, FULL_SIZE, LATENCY, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 ALONE, SPECS = "no exchange", ("four_bits", "late_updates")
 LANGUAGE_MODELS = tuple(task.name for task in ORDINARY if type(task.problem) is PretrainedLanguage)
 
@@ -23,6 +23,13 @@ def links() -> str:
     header = ["seconds of a step", ALONE, "DDP", *(f"`{spec}`" for spec in SPECS)]
     rows = ([_cluster(row), *(f"{median(row[name]):.2f}" for name in (ALONE, "DDP", *SPECS))] for row in LINKS.rows())
     return table(header, rows)
+
+
+def full_size() -> str:
+    row = FULL_SIZE.one()
+    steps = (f"{row[name]:.1f} s" for name in ("measured", "predicted_for_gloo", "predicted_for_nccl"))
+    header = ["step of DDP", "measured over Gloo", "predicted for Gloo", "predicted for NCCL"]
+    return table(header, [[_cluster(row), *steps]])
 
 
 def latency() -> str:
@@ -93,6 +100,6 @@ def processor_time() -> str:
     return table(["exchange", "added processor time", "relative to DDP"], [ddp, *rows])
 
 
-TEXTS = {text.__name__: text for text in (links, latency, link_limit, tracing, processor_time, overhead)}
+TEXTS = {text.__name__: text for text in (links, full_size, latency, link_limit, tracing, processor_time, overhead)}
 SOURCES = {name: Results.of_scripts(__file__, name) for name in SCRIPTS}
 PLOTS = {}

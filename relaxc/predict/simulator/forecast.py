@@ -21,6 +21,7 @@ from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts_as_workers import planned_workers
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
+from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
 from relaxc.predict.network import LinearCost, Network
 from relaxc.predict.simulator.hardware import (
     Compute,
@@ -162,6 +163,7 @@ class Forecast:
         self._profile = profile
         hosts = planned_workers(manifest, workers, per_host, profile.shards)
         count = hosts.count
+        self._hosts = workers // per_host
         self._hosts_are_workers = count < workers
         self._slices = hosts.smallest if manifest.only_compresses_gradients else 1
         """The processes of a host that encode and send at the same time. They are simulated as one faster process."""
@@ -182,6 +184,7 @@ class Forecast:
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
+        network = replace(network, has_nccl_ring=self._has_nccl_ring(network))
         network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
         processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._slices))
         if self._hosts_are_workers:
@@ -200,6 +203,16 @@ class Forecast:
         simulator.start(loop.run(iterations))
         simulator.run()
         return Simulation(simulator.spans, loop.starts)
+
+    def _has_nccl_ring(self, network: Network) -> bool:
+        """Whether NCCL would run the all-reduces. The plan without any relaxation stands for torch's own DDP."""
+        manifest = self.manifest
+        if self._profile.device != "cuda":
+            return False
+        if manifest.only_compresses_gradients and not manifest.compresses:
+            return True
+        unsupported = nccl_unsupported_reason(manifest, self._profile.shards > 1)
+        return network.offload is None and not (unsupported or nccl_drawback(manifest, self._hosts, network.link.fixed))
 
 
 @lru_cache(maxsize=32)
