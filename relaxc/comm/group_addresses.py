@@ -15,7 +15,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import torch
@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 from relaxc.base.torch_compat.distributed import Store
 from relaxc.comm.network_interface import REACH_EACH_OTHER
+from relaxc.comm.open_files import RAISE_THE_LIMIT, TOO_FEW_FILES
 from relaxc.errors import ExchangeError, WorkerLost
 
 CHECK_INTERVAL = 0.25
@@ -86,28 +87,33 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 def connect(
     make_groups: Sequence[Callable[[Store], dist.ProcessGroup]],
+    gather: Callable[[bytes], Sequence[bytes]],
     store: Store,
-    rank: int,
-    workers: int,
-    wait_for_all: Callable[[list[str]], None],
+    shortage: str,
     seconds: float = inf,
 ) -> list[dist.ProcessGroup]:
     """Call each function in `make_groups` with a store for its group, and return the connected groups. Collective.
 
-    `wait_for_all` gets a key of `store` for each rank. It returns when all keys exist, and raises an exception if a
-    worker doesn't write its key in time. The connections must then open within `seconds`, or within Gloo's timeout.
+    Args:
+        make_groups: Each function makes one Gloo group.
+        gather: Returns the given value of each worker, by rank. It raises an exception if a worker doesn't come.
+        store: The store in which a worker reports that it can't reach another worker.
+        shortage: The result of `reserve_files`. If any worker has a shortage, no worker connects.
+        seconds: The connections must open within this time, or within Gloo's timeout.
+
+    Raises:
+        ExchangeError: (RX0692) A worker lacks file descriptors. On the other workers, the error is a WorkerLost.
     """
+    if shortage:  # This worker makes no group, and the call raises the error once all workers know the shortage.
+        _decode_addresses(gather(msgspec.msgpack.encode(shortage)), len(make_groups), ExchangeError)
     stores = [AddressStore() for _ in make_groups]
     groups: list[Future[dist.ProcessGroup]] = []
-    keys = [f"addresses/{r}" for r in range(workers)]
     try:
         groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]
         for group, group_store in zip(groups, stores, strict=True):
             wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
         addresses = [s.address.result() if s.address.done() else None for s in stores]
-        store.set(keys[rank], msgspec.msgpack.encode(addresses))  # type: ignore[arg-type]  # it takes bytes, too
-        wait_for_all(keys)
-        all_addresses = _read_all(store, keys, len(stores))
+        all_addresses = _decode_addresses(gather(msgspec.msgpack.encode(addresses)), len(stores), WorkerLost)
     except BaseException as error:
         for group_store in stores:
             group_store.addresses.set_exception(error)
@@ -199,22 +205,22 @@ def abort(group: dist.ProcessGroup) -> None:
             _receive_nothing(group).wait(timedelta(milliseconds=1))
 
 
-def read_keys(store: Store, keys: list[str]) -> list[bytes]:
-    """Return the values of `keys`, in one request if the store can do that."""
-    at_once = store.has_extended_api()  # type: ignore[attr-defined]  # a FileStore has no multi_get
-    return store.multi_get(keys) if at_once else [store.get(key) for key in keys]
+def _decode_addresses(values: Sequence[bytes], groups: int, shortage_error: type[ExchangeError]) -> list[Addresses]:
+    """Return the addresses of each worker in all groups. A worker that lacks file descriptors has sent a text instead.
 
-
-def _read_all(store: Store, keys: list[str], groups: int) -> list[Addresses]:
-    """Return the addresses of each worker in all groups.
-
-    Raises ExchangeError (RX0601) if a worker makes another number of groups, RuntimeError if a value is malformed.
+    Raises:
+        ExchangeError: RX0692, of the class `shortage_error`, for such a text. RX0601 if a worker makes another number
+            of groups.
+        RuntimeError: A value is malformed.
     """
     try:
-        all_addresses = [msgspec.msgpack.decode(value, type=Addresses) for value in read_keys(store, keys)]
+        answers = [msgspec.msgpack.decode(value, type=Addresses | str) for value in values]
     except msgspec.DecodeError as error:
-        raise RuntimeError(f"the store has a malformed address: {error}") from error
-    if any(len(addresses) != groups for addresses in all_addresses):
+        raise RuntimeError(f"a worker has a malformed address: {error}") from error
+    for rank, answer in enumerate(answers):
+        if isinstance(answer, str):
+            raise shortage_error(TOO_FEW_FILES, f"rank {rank} {answer}", RAISE_THE_LIMIT)
+    if any(len(addresses) != groups for addresses in answers):
         message = "the workers have different plans: they need different numbers of connections"
         raise ExchangeError("RX0601", message, "give every worker the same plan")
-    return all_addresses
+    return cast("list[Addresses]", answers)

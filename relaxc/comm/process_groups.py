@@ -10,12 +10,13 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
+from itertools import chain, islice
 from math import inf
 from typing import Any, cast
 from weakref import WeakSet
@@ -32,33 +33,38 @@ from relaxc.comm.group_addresses import (
     UNREACHED,
     abort,
     connect,
-    read_keys,
     start_all_to_all,
     unreached_error,
 )
+from relaxc.comm.open_files import TOO_FEW_FILES, reserve_files
 from relaxc.comm.rendezvous import (
     Rendezvous,
     at_most,
     connection_lost,
     during_attach,
     first_line,
+    gather_in_store,
     measure_latency,
     meet,
     to_timedelta,
-    wait_for_all,
     withdrawing_after_error,
 )
 from relaxc.comm.store_group import StoreGroup
 from relaxc.errors import ExchangeError
 
+ADDRESSES = "addresses"
+"""The start of the key with a worker's addresses in its new groups."""
 GLOO_OUTCOME = "gloo"
 """The start of the key in which a worker says whether Gloo has connected, or that the worker needs Gloo."""
 BACKEND_TIMEOUT_FACTOR = 4
 """The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
 and torch aborts an NCCL group; relaxc should have named the failed worker before."""
 
-OPTIONAL_GLOO_SECONDS = 20.0
-"""A plan that NCCL can carry alone gives up Gloo after this time. Behind a firewall, Gloo tries for many minutes."""
+OPTIONAL_GLOO_SECONDS, OPTIONAL_GLOO_SECONDS_PER_WORKER = 20.0, 0.5
+"""A plan that NCCL can carry alone gives up Gloo after this time. Behind a firewall, Gloo tries for many minutes.
+Gloo connects to one worker after the other, so each worker adds a few round trips of a long link."""
+GRADIENTS, PROGRAMS = "gradients", "programs"
+"""The names of the channels, which carry the gradient exchange and the synchronous exchanges of programs."""
 
 
 class Gloo(Enum):
@@ -124,13 +130,9 @@ class RecoverableStore(Store):
 class ProcessGroups:
     """The Gloo groups of one attach, and this worker's place in them.
 
-    `gradients` carries the gradients and `programs` the exchanges of programs (None if the plan has no program). Each
-    is used by one thread only. `control` is for the messages that Python code sends, such as checks at attach.
-    Without Gloo, `gradients` is None too, and `control` is a `StoreGroup`.
+    `control` is for the messages that Python code sends, such as checks at attach. Without Gloo, it is a `StoreGroup`.
     """
 
-    gradients: dist.ProcessGroup | None
-    programs: dist.ProcessGroup | None
     control: dist.ProcessGroup
     store: Store
     """The keys of this attach in the TCPStore of the user's group, or of the membership."""
@@ -140,9 +142,8 @@ class ProcessGroups:
     latency: float
     """The one-way delay between this worker and the store, in seconds."""
     detector: FailureDetector
-    more_gradients: Sequence[dist.ProcessGroup] = ()
-    """Like `gradients`, for plans that spread each message over several connections."""
-    more_programs: Sequence[dist.ProcessGroup] = ()
+    channels: dict[str, list[dist.ProcessGroup]] = field(default_factory=dict)
+    """By channel, the groups over which it spreads its messages. It has only the channels that send over Gloo."""
     matching_store: RecoverableStore | None = None
     """In an elastic run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
@@ -163,8 +164,8 @@ class ProcessGroups:
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
-        for name in ("gradients", "programs", "control", "more_gradients", "more_programs"):
-            vars(self).pop(name, None)
+        vars(self).pop("control", None)
+        self.channels.clear()
         self.gathers.clear()
 
     def abort(self) -> None:
@@ -175,15 +176,14 @@ class ProcessGroups:
         if self.waiter is not None:
             self.waiter.abort()
         try:
-            groups: list[dist.ProcessGroup | StoreGroup | None]
-            groups = [self.control, self.gradients, self.programs, *self.more_gradients, *self.more_programs]
+            groups: list[dist.ProcessGroup | StoreGroup] = [self.control, *chain(*self.channels.copy().values())]
         except AttributeError:  # they are closed
             return
         for group in groups:
             if isinstance(group, StoreGroup):
                 with suppress(RuntimeError):  # The store may have ended with a lost worker.
                     group.abort()
-            elif group is not None:
+            else:
                 abort(group)
 
     def gather(self, value: Any) -> list[Any]:
@@ -212,13 +212,13 @@ class ProcessGroups:
         # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
         return list(self.all_to_all(torch.stack([tensor] * self.workers)))
 
-    def start_gather(self, rows: torch.Tensor, tag: int) -> None:
-        """Start to send this worker's row of `rows` to all others, and to receive their rows, until `finish_gather`.
+    def start_gather(self, rows: torch.Tensor, tag: int, peers: Sequence[int] | None = None) -> None:
+        """Start to send this worker's row of `rows` to its `peers`, and to receive their rows, until `finish_gather`.
 
-        The messages go directly to each worker, so they take one round trip and block no thread. They are no
-        collective call, so their order among the collective calls doesn't matter.
+        By default, all other workers are peers. The messages go directly to each peer, so they take one round trip and
+        block no thread. They are no collective call, so their order among the collective calls doesn't matter.
         """
-        peers = [rank for rank in range(self.workers) if rank != self.rank]
+        peers = [rank for rank in range(self.workers) if rank != self.rank] if peers is None else peers
         self.traffic.bytes_sent += len(peers) * rows[0].nbytes
         try:
             messages = [self.control.recv([rows[peer]], peer, tag) for peer in peers]
@@ -293,25 +293,24 @@ def _unpack(raw: torch.Tensor, rank: int) -> Any:
 def make_groups(
     rendezvous: Rendezvous,
     timeout: timedelta | float | None,
-    programs: bool = False,
-    connections: int = 1,
+    channels: Mapping[str, int] = {},
     detector: FailureDetector | None = None,
     gloo: Gloo = Gloo.NEEDED,
     connect_seconds: float = inf,
 ) -> ProcessGroups:
     """Make the process groups of a plan. All workers of `rendezvous` call this.
 
-    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
-    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
-    failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without Gloo.
-    `connect_seconds` is a shorter limit for each wait until the groups are connected.
+    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `channels` has the number of
+    groups for each channel that is already known to send over Gloo; `gloo_channels` connects the others. `detector` is
+    the failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without
+    Gloo. `connect_seconds` is a shorter limit for each wait until the groups are connected.
 
-    Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
+    Raises ExchangeError: RX0602 if a worker does not call this within the timeout, or can't be reached. RX0692 if a
+    worker lacks file descriptors.
     """
     store, rank, workers, latency, script_store = rendezvous
     limit = to_timedelta(timeout)
     to_arrive = at_most(limit, connect_seconds)
-    count = 1 + connections * (2 if programs else 1)
     is_view = detector is not None
     try:
         if detector is None:
@@ -327,7 +326,8 @@ def make_groups(
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
             latency = measure_latency(store) if latency is None else latency
-            made = _connect_gloo(Rendezvous(store, rank, workers), count, limit, gloo, connect_seconds)
+            count = 1 + sum(channels.values())
+            made = _connect_gloo(Rendezvous(store, rank, workers), count, detector, limit, gloo, connect_seconds)
     except ExchangeError:
         raise
     except RuntimeError as error:
@@ -351,40 +351,53 @@ def make_groups(
     if not made:
         detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
         control = cast("dist.ProcessGroup", StoreGroup(PrefixStore("control", store), rank, workers, limit))
-        return groups(None, None, control, gloo=Gloo.ABSENT)
-    control, *exchange = made
-    gradients, *more_gradients = exchange[:connections]
-    of_programs = exchange[connections:]
-    first_of_programs = next(iter(of_programs), None)
-    return groups(gradients, first_of_programs, control, more_gradients=more_gradients, more_programs=of_programs[1:])
+        return groups(control, gloo=Gloo.ABSENT)
+    return groups(made[0], channels=_by_channel(channels, made[1:]))
+
+
+def _by_channel(counts: Mapping[str, int], groups: Sequence[dist.ProcessGroup]) -> dict[str, list[dist.ProcessGroup]]:
+    remaining = iter(groups)
+    return {name: list(islice(remaining, count)) for name, count in counts.items()}
+
+
+def _connect_groups(
+    place: Rendezvous,
+    count: int,
+    detector: FailureDetector,
+    limit: timedelta,
+    gather: Callable[[bytes], Sequence[bytes]],
+    seconds: float = inf,
+) -> list[dist.ProcessGroup]:
+    """Return `count` Gloo groups with the timeout `limit`. `gather` and `seconds` are as for `connect`."""
+    store, rank, workers, *_ = place
+    shortage = reserve_files(count, workers, len(detector.processes))
+    return connect([partial(_make_group, rank, workers, limit)] * count, gather, store, shortage, seconds)
 
 
 def _connect_gloo(
-    place: Rendezvous, count: int, limit: timedelta, gloo: Gloo, seconds: float
+    place: Rendezvous, count: int, detector: FailureDetector, limit: timedelta, gloo: Gloo, seconds: float
 ) -> list[dist.ProcessGroup]:
     """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups.
 
     `limit` is the timeout of the groups, and `seconds` limits each wait for their connections.
     """
     store, rank, workers, *_ = place
-    wait_for_keys = partial(wait_for_all, store, rank, at_most(limit, seconds))
-    try_gloo = partial(
-        connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_keys
-    )
+    gather = partial(gather_in_store, place, at_most(limit, seconds))
+    try_gloo = partial(_connect_groups, place, count, detector, limit, partial(gather, ADDRESSES))
     if gloo is Gloo.ABSENT:
         return []
     if gloo is Gloo.NEEDED:
         return try_gloo(seconds)
     groups, failure = [], ""
     try:
-        groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2, seconds / 2))
+        patience = OPTIONAL_GLOO_SECONDS + workers * OPTIONAL_GLOO_SECONDS_PER_WORKER
+        groups = try_gloo(min(patience, limit.total_seconds() / 2, seconds / 2))
     except (RuntimeError, KeyError) as error:  # The KeyError means that another worker has no address.
+        if isinstance(error, ExchangeError) and error.code == TOO_FEW_FILES:  # NCCL would lack them too.
+            raise
         failure = f"rank {rank}: {first_line(error)}"
         store.compare_set(UNREACHED, "", failure)  # The other workers then stop connecting.
-    keys = [f"{GLOO_OUTCOME}/{r}" for r in range(workers)]
-    store.set(keys[rank], "failed" if failure else "connected")
-    wait_for_keys(keys)
-    outcomes = {outcome.decode() for outcome in read_keys(store, keys)}
+    outcomes = {outcome.decode() for outcome in gather(GLOO_OUTCOME, b"failed" if failure else b"connected")}
     if "failed" not in outcomes:
         return groups
     if Gloo.NEEDED.name in outcomes:
@@ -394,15 +407,15 @@ def _connect_gloo(
     return []
 
 
-def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
-    """Make the Gloo group `name` through `store`. All members make their groups in the same order.
+def join_group(everyone: ProcessGroups, name: str, members: Sequence[int], limit: timedelta) -> dist.ProcessGroup:
+    """Make the Gloo group `name` of some ranks of `everyone`. All `members` make their groups in the same order.
 
-    Raises ExchangeError RX0602 if the connection to a member or to the store fails.
+    Raises ExchangeError: RX0602 if the connection to a member or to the store fails, RX0692 as `make_groups` does.
     """
-    store = PrefixStore(name, store)
-    make = partial(_make_group, rank, workers, limit)
-    with during_attach(rank):
-        return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
+    place = Rendezvous(PrefixStore(name, everyone.store), members.index(everyone.rank), len(members))
+    gather = partial(gather_in_store, place, limit, ADDRESSES)
+    with everyone.detector.waiting(), during_attach(everyone.rank):
+        return _connect_groups(place, 1, everyone.detector, limit, gather)[0]
 
 
 def _make_group(
@@ -429,9 +442,21 @@ class Channels:
     programs: native.Channel
 
 
-def gloo_channels(groups: ProcessGroups, window: int) -> Channels:
-    assert groups.gradients is not None or groups.workers == 1  # A channel without a group would send nothing.
-    return Channels(
-        native.Channel(groups.gradients, more_groups=groups.more_gradients, window=window),
-        native.Channel(groups.programs, more_groups=groups.more_programs, window=window),
-    )
+def gloo_channels(groups: ProcessGroups, counts: Mapping[str, int], window: int) -> Channels:
+    """Return the channels over Gloo, and connect those that `make_groups` hasn't. Collective.
+
+    `counts` has the number of groups for each channel that the plan uses. Raises ExchangeError as `join_group` does.
+    """
+    missing = {name: count for name, count in counts.items() if name not in groups.channels}
+    if missing and groups.workers > 1:
+        place = Rendezvous(groups.store, groups.rank, groups.workers)
+        count, seconds = sum(missing.values()), groups.connect_seconds
+        with groups.detector.waiting(), during_attach(groups.rank):
+            made = _connect_groups(place, count, groups.detector, groups.timeout, groups.gather, seconds)
+        groups.channels.update(_by_channel(missing, made))
+
+    def channel(name: str) -> native.Channel:
+        of_channel = groups.channels.get(name, [])
+        return native.Channel(next(iter(of_channel), None), more_groups=of_channel[1:], window=window)
+
+    return Channels(channel(GRADIENTS), channel(PROGRAMS))

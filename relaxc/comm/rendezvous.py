@@ -20,8 +20,10 @@ import torch.distributed as dist
 
 from relaxc.base.torch_compat.distributed import PrefixStore, Store, TCPStore, default_store
 from relaxc.comm.failure_detector import Process, WaitLog, own_socket
-from relaxc.comm.group_addresses import CHECK_INTERVAL, read_keys
+from relaxc.comm.group_addresses import CHECK_INTERVAL
 from relaxc.comm.network_interface import route_to, use_interface
+from relaxc.comm.open_files import SPARE_FILES, raise_soft_limit
+from relaxc.comm.store_reads import read_keys
 from relaxc.errors import ExchangeError, WorkerLost
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
@@ -76,6 +78,8 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     rank, workers = dist.get_rank(group), dist.get_world_size(group)
     if users_group is None or rank < 0:
         raise ExchangeError("RX0600", "this process is not in the group", "attach only on the members of `group`")
+    # Before any group connects, the failure detector opens a socket to each worker, and each worker one to the store.
+    raise_soft_limit(2 * workers + SPARE_FILES)
     store_of_script = default_store()
     counts = _attach_counts.setdefault(store_of_script, Counter())
     counts[users_group.group_name] += 1
@@ -257,6 +261,15 @@ def wait_for_all(
                 raise _absence(rank, missing, limit)
             time.sleep(POLL_INTERVAL)  # store.wait would ignore Ctrl-C
             keys = renew() if renew else keys
+
+
+def gather_in_store(place: Rendezvous, limit: timedelta, name: str, value: bytes) -> list[bytes]:
+    """Return the `value` of each worker, by rank. Raises ExchangeError RX0602 if a worker doesn't come in time."""
+    store, rank, workers, *_ = place
+    keys = [f"{name}/{r}" for r in range(workers)]
+    store.set(keys[rank], value)  # type: ignore[arg-type]  # it takes bytes, too
+    wait_for_all(store, rank, limit, keys)
+    return read_keys(store, keys)
 
 
 def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeError:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
@@ -21,9 +21,8 @@ from relaxc.build import native
 from relaxc.comm.failure import first_line
 from relaxc.comm.group_addresses import environment
 from relaxc.comm.network_interface import REACH_EACH_OTHER
-from relaxc.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
+from relaxc.comm.process_groups import BACKEND_TIMEOUT_FACTOR, GRADIENTS, PROGRAMS, Channels, ProcessGroups
 from relaxc.errors import ExchangeError
-from relaxc.plan.schedule.plan_schedule import Schedule
 from relaxc.plan.schedule.transport import NCCL_SUITS
 
 TRANSPORTS = ("auto", "nccl", "gloo")
@@ -112,27 +111,23 @@ def _refusal(unsupported: str) -> ExchangeError:
     )
 
 
-def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torch.device) -> Channels:
-    """Connect all workers over NCCL, and return the channels. Without a schedule, only gradients are sent. Collective.
+def nccl_channels(groups: ProcessGroups, used: Collection[str], device: torch.device) -> Channels:
+    """Connect all workers over NCCL, and return the channels. Only the channels in `used` can send. Collective.
 
     The C++ runtime sends over the NCCL groups, and shuts them down (nccl_transport.cpp).
 
     Raises ExchangeError (RX0691) if NCCL fails, a worker is lost, or the timeout passes.
     """
 
-    def channel(name: str, gloo: dist.ProcessGroup | None, is_used: bool) -> native.Channel:
-        if not is_used:
-            return native.Channel(gloo)
+    def channel(name: str) -> native.Channel:
+        if name not in used:
+            return native.Channel(None)
         nccl = _connect(name, groups, device)
-        return native.Channel(nccl if gloo is None else gloo, nccl, groups.timeout.total_seconds())
+        return native.Channel(nccl, nccl, groups.timeout.total_seconds())
 
-    programs_send = schedule is not None and any(bucket.program.transfers for bucket in schedule.program_buckets)
     try:
         with groups.detector.waiting():
-            return Channels(
-                channel("gradients", groups.gradients, schedule is None or bool(schedule.gradient_buckets)),
-                channel("programs", groups.programs, programs_send),
-            )
+            return Channels(channel(GRADIENTS), channel(PROGRAMS))
     except RuntimeError as error:
         with suppress(RuntimeError):  # The store may have ended with a lost worker.
             groups.store.compare_set(FAILED, "", f"rank {groups.rank} has failed: {first_line(str(error))}")

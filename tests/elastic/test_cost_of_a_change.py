@@ -46,7 +46,7 @@ def round_trips(rank: int, workers: int, spec: str) -> tuple[int, int, list[str]
     model = torch.nn.Linear(8, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     requests, calls, connects = set[tuple[str, str]](), list[str](), list[bool]()
-    call, collective, read_all = StoreConnection.call, ProcessGroups.collective, group_addresses._read_all
+    call, collective, decode = StoreConnection.call, ProcessGroups.collective, group_addresses._decode_addresses
 
     def recorded_call(connection: StoreConnection, function: Callable[[Any], Any], on_wait: Any) -> Any:
         return call(connection, lambda store: function(Recorder(store, requests)), on_wait)
@@ -56,9 +56,9 @@ def round_trips(rank: int, workers: int, spec: str) -> tuple[int, int, list[str]
             calls.append(function.__name__)
         collective(groups, function, *arguments, **keywords)
 
-    def recorded_read_all(*arguments: Any) -> Any:
+    def recorded_decode(*arguments: Any) -> Any:
         connects.append(True)
-        return read_all(*arguments)
+        return decode(*arguments)
 
     with same_members(workers) as membership:
         relaxed = plan(spec).attach(model, optimizer, membership=membership)
@@ -66,7 +66,7 @@ def round_trips(rank: int, workers: int, spec: str) -> tuple[int, int, list[str]
         with (
             patch.object(StoreConnection, "call", recorded_call),
             patch.object(ProcessGroups, "collective", recorded_collective),
-            patch.object(group_addresses, "_read_all", recorded_read_all),
+            patch.object(group_addresses, "_decode_addresses", recorded_decode),
         ):
             loss = model(torch.ones(8))
         assert membership.view.number == 2

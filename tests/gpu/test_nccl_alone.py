@@ -42,7 +42,9 @@ def broken_gloo(how: str) -> Iterator[None]:
             stack.enter_context(patch.dict(os.environ, GLOO_SOCKET_IFNAME="absent0"))
         elif dist.get_rank() == dist.get_world_size() - 1 and how == "firewall":
             stack.enter_context(patch.object(group_addresses, "_open_connections", hang))
-            stack.enter_context(patch.object(process_groups, "OPTIONAL_GLOO_SECONDS", 0.1))
+            stack.enter_context(
+                patch.multiple(process_groups, OPTIONAL_GLOO_SECONDS=0.1, OPTIONAL_GLOO_SECONDS_PER_WORKER=0)
+            )
         yield
 
 

@@ -47,13 +47,18 @@ class Watch:
 
 
 def operations(watch: Watch | None = None) -> Any:
-    groups = make_groups(rendezvous_of(None), HANG)
+    groups = make_groups(rendezvous_of(None), HANG, {"gradients": 1})
     watch = watch or Watch()
     watch.groups = groups
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
     made = runtime.Engine(
-        runtime.Channel(groups.gradients), groups.rank, groups.workers, SEED, str(by_hand.library()), watch
+        runtime.Channel(groups.channels["gradients"][0]),
+        groups.rank,
+        groups.workers,
+        SEED,
+        str(by_hand.library()),
+        watch,
     )
     return made, runtime
 

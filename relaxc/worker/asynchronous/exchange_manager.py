@@ -144,11 +144,8 @@ class ExchangeManager:
             return
         everyone = self._all_groups
         self._members = ranks
-        rank = ranks.index(everyone.rank)
-        name = f"control/{self.matchmaker.barrier.reached}"
-        with everyone.detector.waiting():
-            control = join_group(everyone.store, name, rank, len(ranks), everyone.timeout)
-        self.groups = replace(everyone, control=control, rank=rank, workers=len(ranks))
+        control = join_group(everyone, f"control/{self.matchmaker.barrier.reached}", ranks, everyone.timeout)
+        self.groups = replace(everyone, control=control, rank=ranks.index(everyone.rank), workers=len(ranks))
 
     # --- events and statistics
 

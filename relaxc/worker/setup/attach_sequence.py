@@ -20,6 +20,8 @@ from relaxc.comm.collectives import broadcast_model
 from relaxc.comm.failure import FailureMonitor, SubgroupFailures
 from relaxc.comm.failure_detector import own_socket
 from relaxc.comm.process_groups import (
+    GRADIENTS,
+    PROGRAMS,
     Channels,
     CollectiveError,
     Gloo,
@@ -73,8 +75,14 @@ def join_workers(
         if has_runtime:
             own_socket().start()
     gloo = gloo or need_of_gloo(manifest, options)
-    has_programs, seconds = bool(manifest.programs), options.connect_seconds
-    return make_groups(rendezvous, timeout, has_programs, manifest.connections, gloo=gloo, connect_seconds=seconds)
+    return make_groups(rendezvous, timeout, gloo=gloo, connect_seconds=options.connect_seconds)
+
+
+def used_channels(manifest: Manifest) -> dict[str, int]:
+    """Return the channels that a plan uses, each with its number of connections between two workers."""
+    has_synchronous = any(not transfer.asynchronous for program in manifest.programs for transfer in program.transfers)
+    is_used = {GRADIENTS: manifest.exchanges_gradients, PROGRAMS: has_synchronous}
+    return {name: manifest.connections for name in is_used if is_used[name]}
 
 
 def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
@@ -194,13 +202,13 @@ def make_connection(
     schedule, hosts = scheduled.own_schedule, scheduled.worker_hosts
 
     def channels_over(peers: ProcessGroups) -> Channels:
-        is_nccl = transport.name == "nccl"
-        return nccl_channels(schedule, peers, parameters.device) if is_nccl else gloo_channels(peers, window)
+        used, is_nccl = used_channels(scheduled.manifest), transport.name == "nccl"
+        return nccl_channels(peers, used, parameters.device) if is_nccl else gloo_channels(peers, used, window)
 
     host = None
     if hosts is not None:
         host = connect_host(checked, scheduled, options, groups, failures, sources)
-        confirm_success(groups)  # A process that has failed there would not arrive to connect over NCCL.
+        confirm_success(groups)  # A process that has failed there would not arrive to connect the channels.
     if host is not None and isinstance(host.mean, IntraHostSlicedMean):
         # A process with an empty host slice has no peer on the other hosts, and its buckets have no messages.
         channels = Channels(native.Channel(None), native.Channel(None))

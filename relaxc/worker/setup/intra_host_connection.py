@@ -8,7 +8,7 @@ from functools import partial
 from relaxc.base.torch_compat.distributed import PrefixStore
 from relaxc.build import native
 from relaxc.comm.failure import FailureMonitor, SubgroupFailures
-from relaxc.comm.process_groups import CollectiveError, ProcessGroups, gloo_channels, make_groups
+from relaxc.comm.process_groups import GRADIENTS, CollectiveError, ProcessGroups, gloo_channels, make_groups
 from relaxc.comm.rendezvous import Rendezvous, during_attach, withdraw
 from relaxc.comm.transport import nccl_channels
 from relaxc.errors import ExchangeError
@@ -80,11 +80,11 @@ def connect_host(
         local = make(of_host, groups.timeout)
         with during_attach(groups.rank, CollectiveError):
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
-        channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
+        used = {GRADIENTS: 1}
+        channels = nccl_channels(local, used, checked.device) if takes_nccl else gloo_channels(local, used, window=0)
         matching = None
         if hosts.matching if slices else (hosts.position == 0 and has_local_values):
-            connections = scheduled.manifest.connections if slices else 1
-            matching = make(of_matching, groups.timeout, connections=connections)
+            matching = make(of_matching, groups.timeout)
     except Exception:
         withdraw(of_host)
         withdraw(of_matching)

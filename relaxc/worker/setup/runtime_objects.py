@@ -159,7 +159,4 @@ def _async_process_group(groups: ProcessGroups, index: int) -> dist.ProcessGroup
     """Make the process group of asynchronous exchange `index`. A single worker needs none."""
     if groups.workers == 1:
         return None
-    name = f"async-exchange/{index}"
-    limit = BACKEND_TIMEOUT_FACTOR * groups.timeout
-    with groups.detector.waiting():
-        return join_group(groups.store, name, groups.rank, groups.workers, limit)
+    return join_group(groups, f"async-exchange/{index}", range(groups.workers), BACKEND_TIMEOUT_FACTOR * groups.timeout)

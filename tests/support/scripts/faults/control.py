@@ -72,7 +72,7 @@ def set_collective_timeout(seconds):
 def set_timeout(relaxed, seconds):
     """Shorten the `timeout` of attach. Gloo can't change it for single messages, so end these waits as Gloo would."""
     connection = relaxed._worker.connection
-    gloo = connection.groups.gradients._get_backend(torch.device("cpu"))
+    gloo = connection.groups.control._get_backend(torch.device("cpu"))
     assert gloo.options._timeout.total_seconds() == connection.groups.detector.silent == NEVER
     set_collective_timeout(seconds)
     check = connection.failures.raise_if_failed

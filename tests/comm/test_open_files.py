@@ -1,0 +1,100 @@
+"""A plan opens only the sockets that it uses, and never ends a run for lack of file descriptors."""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import loops
+import pytest
+from autotuning import SLOW_LINK, count, train
+from cases import one_in
+from families import FAMILIES
+from pool import Pool
+from pretended_hosts import on_host
+from simulated_link import simulated_link
+
+import relaxc
+from relaxc.comm import process_groups
+from relaxc.errors import ExchangeError
+
+
+@contextmanager
+def free_files(files: int, is_hard: bool = False) -> Iterator[None]:
+    """Let the process open about this many more files. Only root could raise a hard limit again, so it is pretended."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = len(list(Path("/proc/self/fd").iterdir())) + files
+    set_limits, get_limits = resource.setrlimit, resource.getrlimit
+    set_limits(resource.RLIMIT_NOFILE, (limit, hard))
+    pretended = {"getrlimit": lambda _kind: (limit, limit), "setrlimit": lambda _kind, _limits: None}
+    try:
+        with patch.multiple(resource, **(pretended if is_hard else {"getrlimit": get_limits})):
+            yield
+    finally:
+        set_limits(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def train_briefly(rank: int, spec: str) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    for iteration in range(5):
+        loops.step(model, optimizer, rank, iteration)
+    relaxed.detach()
+
+
+def with_a_low_soft_limit(rank: int, _workers: int, spec: str) -> None:
+    loops.plan(spec)
+    with free_files(4):
+        train_briefly(rank, spec)
+
+
+@pytest.mark.parametrize("family", one_in(4, list(FAMILIES)))
+def test_the_soft_limit_is_raised(pool: Pool, family: str) -> None:
+    pool.run(with_a_low_soft_limit, 3, FAMILIES[family])
+
+
+def with_a_low_hard_limit(rank: int, _workers: int, spec: str, files: int) -> str:
+    """Only rank 1 has the limit. Afterwards the plan attaches as usual."""
+    train_briefly(rank, spec)
+    with free_files(files if rank else 1000, is_hard=True), pytest.raises(ExchangeError) as caught:
+        train_briefly(rank, spec)
+    train_briefly(rank, spec)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("family", ["compressed", "asynchronous"])
+@pytest.mark.parametrize("spare", [8, 26], ids=["for the first group", "for a later group"])
+def test_a_named_spec_names_the_hard_limit_on_all_ranks(pool: Pool, family: str, spare: int) -> None:
+    for message in pool.run(with_a_low_hard_limit, 2, FAMILIES[family], spare):
+        assert "RX0692" in message and "rank 1 needs at least" in message and "`ulimit -n`" in message
+
+
+def in_automatic_mode(rank: int, _workers: int) -> tuple[set[str], int]:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        with free_files(14 if rank else 1000, is_hard=True):
+            plans = train(model, loops.sgd(model), link, 12)
+        return set(plans), count("`ulimit -n`", link)
+
+
+def test_automatic_mode_stays_with_ddp_and_says_why(pool: Pool) -> None:
+    assert pool.run(in_automatic_mode, 2) == [({"allreduce"}, 1)] * 2
+
+
+def group_sizes(rank: int, _workers: int, spec: str, hosts: str) -> list[int]:
+    with on_host(hosts, rank), patch.object(process_groups, "_make_group", wraps=process_groups._make_group) as make:
+        train_briefly(rank, spec)
+    return [call.args[1] for call in make.call_args_list]
+
+
+@pytest.mark.parametrize("family", one_in(2, list(FAMILIES)))
+def test_a_plan_with_one_kind_of_exchange_has_one_group_besides_the_control_group(pool: Pool, family: str) -> None:
+    assert pool.run(group_sizes, 2, FAMILIES[family], "ab") == [[2, 2]] * 2
+
+
+def test_with_host_slices_only_the_control_group_connects_all_ranks(pool: Pool) -> None:
+    assert [sizes.count(4) for sizes in pool.run(group_sizes, 4, FAMILIES["compressed"], "aabb")] == [1] * 4
