@@ -8,6 +8,9 @@ local gradients, the same decision would need a round trip in each step. So the 
     iteration 16   Each worker reads these reports, which have long arrived, and sends its next report.
     iteration 17   `.grad` is NaN on all workers. All loops skip the step, or all go on with NaN, as with DDP.
 
+With a topology, a worker swaps reports only with its neighbours, and passes theirs on (plan/schedule/report_graph.py).
+The workers then act on the reports after as many hops as the graph's diameter, and only then send their next ones.
+
 An iteration isn't reported if the loop has skipped it anyway. Such a loop tests its loss, and maybe not its gradients.
 """
 
@@ -17,6 +20,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import reduce
 from operator import or_
+from typing import NamedTuple
 
 import torch
 
@@ -25,6 +29,7 @@ from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
 from relaxc.comm.process_groups import CollectiveError
 from relaxc.model.parameters import is_first_process, is_plain
 from relaxc.plan.enums import Stage
+from relaxc.plan.schedule.report_graph import report_graph
 from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange.offload import CpuCopy
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
@@ -32,11 +37,26 @@ from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 FIRST_TAG = 32
 """The tag of the reports of optimizer 0 in `ProcessGroups.control`. No other message has this tag or a higher one."""
 SHORTEST_PERIOD = 4
-"""At most one report is sent in this many iterations, since it is a message to every other worker."""
+"""At most one report is sent in this many iterations, since it is a further message to each peer."""
 BITS = 63
 """A report has a bit for each iteration, modulo this number. So an iteration that is bad on several workers
 causes only one skip."""
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Report(NamedTuple):
+    """The bad iterations of one worker, or of several workers."""
+
+    bits: int = 0
+    first: int = 0
+    """The first of these iterations."""
+    rank: int = 0
+    """The rank on which that iteration was bad."""
+
+
+def _merge(reports: Sequence[Report]) -> Report:
+    earliest = min(((report.first, report.rank) for report in reports if report.bits), default=(0, 0))
+    return Report(reduce(or_, (report.bits for report in reports)), *earliest)
 
 
 class SharedSkips:
@@ -88,6 +108,9 @@ class OptimizerSkips:
         self._period = max(SHORTEST_PERIOD, scheduled.manifest.longest_delay)
         self._interval = 0
         """`t // period` at the last report. The first exchange of each interval has a report."""
+        self._graph = report_graph(scheduled.manifest, scheduled.schedule.workers, scheduled.schedule.rank)
+        self._hop = 0
+        """The number of the next hop. It is 0 when the next reports begin their way."""
         device = scheduled.parameters.device
         on_cpu = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=device.type != "cpu")
         self._copy = None if device.type == "cpu" else CpuCopy(on_cpu, device)
@@ -101,12 +124,15 @@ class OptimizerSkips:
         """Whether the current iteration has got the NaN of a report."""
         self._unread: tuple[torch.Tensor, int] | None = None
         """`_is_bad` of the last step on the CPU, and its iteration. An earlier read would wait for the GPU."""
-        self._report = (0, 0)
-        """The bits of this worker's bad iterations since its last report, and the first of these iterations."""
-        self._reports = torch.zeros(self._scheduled.schedule.workers, 2, dtype=torch.int64, device="cpu")
-        """i64[workers, 2]: the reports in flight."""
+        self._report = Report()
+        """The bad iterations of this worker since its last report."""
+        self._reports = self._rows_of(Report())
+        """i64[workers, 3]: the reports in flight. The rows of workers that aren't peers repeat this worker's row."""
         self._owed = 0
         """How many more iterations get NaN."""
+
+    def _rows_of(self, report: Report) -> torch.Tensor:
+        return torch.tensor([report], dtype=torch.int64, device="cpu").repeat(self._scheduled.schedule.workers, 1)
 
     def after_backward(self, accumulates: bool) -> None:
         """Set local gradients to zero if they aren't finite, or to NaN if a report asks for a skip.
@@ -145,8 +171,11 @@ class OptimizerSkips:
         interval = self._programs.t // self._period
         if interval != self._interval and any(group.starts_exchange for group in self._programs.lockstep_groups):
             self._interval = interval
-            self._read_reports()
-            self._send_report()
+            heard = self._read_reports()
+            if self._hop == 0:  # The reports have reached all workers.
+                self._owe_skips(heard)
+                heard, self._report = self._report, Report()
+            self._send(heard)
 
     def _read_last_step(self) -> None:
         if self._unread is None:
@@ -156,40 +185,40 @@ class OptimizerSkips:
             self._copy.is_idle(wait=True)  # the device still has the work of the current iteration
         if not is_bad:
             return
-        bits, first = self._report
-        self._report = bits | 1 << iteration % BITS, first if bits else iteration
-        if not bits and self._groups is not None:
+        rank = self._connection.groups.rank
+        if not self._report.bits and self._groups is not None:
             message = "iteration %d: the gradients of rank %d weren't finite, so it has used zeros instead"
-            logger.warning(message, iteration, self._connection.groups.rank)
+            logger.warning(message, iteration, rank)
+        self._report = _merge([self._report, Report(1 << iteration % BITS, iteration, rank)])
 
-    def _send_report(self) -> None:
-        workers = self._scheduled.schedule.workers
-        self._reports = torch.tensor([self._report] * workers, dtype=torch.int64, device="cpu")
-        self._report = (0, 0)
+    def _send(self, report: Report) -> None:
+        self._reports = self._rows_of(report)
+        self._hop = (self._hop + 1) % self._graph.hops
         if (host := self._connection.host) is not None:
-            host.leader_bytes += (workers - 1) * self._reports[0].nbytes
+            host.leader_bytes += len(self._graph.peers) * self._reports[0].nbytes
         if self._groups is not None:
             with suppress(CollectiveError):  # A worker may have ended after its last step. Exchanges notice a failure.
-                self._groups.start_gather(self._reports, self._tag)
+                self._groups.start_gather(self._reports, self._tag, self._graph.peers)
 
-    def _read_reports(self) -> None:
+    def _read_reports(self) -> Report:
+        """Return the merged reports of this worker and its peers."""
         self.drain()
         if (host := self._connection.host) is not None:
             with self._collective():
                 host.groups.broadcast(self._reports, 0)
-        reports = self._reports.tolist()
-        ranks = self._scheduled.workers.leaders
-        bad = [(first, rank) for rank, (bits, first) in zip(ranks, reports, strict=True) if bits]
-        if not bad:
-            return
-        count = reduce(or_, (bits for bits, _ in reports)).bit_count()
+        rows = self._reports[[self._scheduled.schedule.rank, *self._graph.peers]]
+        return _merge([Report(*row) for row in rows.tolist()])
+
+    def _owe_skips(self, report: Report) -> None:
+        count = report.bits.bit_count()
         self._owed += count
-        if is_first_process(self._connection.groups.rank, self._scheduled.parameters):
+        if count and is_first_process(self._connection.groups.rank, self._scheduled.parameters):
             logger.warning(
                 "all workers now get NaN gradients for %s. With DDP they would have got them in iteration %d, in which "
                 "the gradients of rank %d weren't finite",
                 "one step" if count == 1 else f"{count} steps",
-                *min(bad),
+                report.first,
+                report.rank,
             )
 
     def drain(self) -> None:

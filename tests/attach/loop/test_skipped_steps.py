@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from contextlib import suppress
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import loops
 import pytest
@@ -66,6 +66,32 @@ MORE = ["late_signs", "relax updates { every = 4, delay = 2 }", "dpsgd", "osgp",
 @pytest.mark.parametrize("spec", [*SKIPPING, *MORE])
 def test_each_family_skips_as_many_steps_as_ddp(pool: Pool, spec: str) -> None:
     assert [batches for batches, _ in pool.run(count_real_steps, 2, spec)] == [34, 34]
+
+
+def on_a_ring(rank: int, workers: int) -> tuple[list[int], set[int]]:
+    """Return the iterations that the loop skips, and the ranks that get reports from this worker."""
+    model = loops.mlp()
+    optimizer = loops.sgd(model, lr=0.01)
+    relaxed = loops.plan("dpsgd").attach(model, optimizer, check_every=0)
+    groups, skipped = relaxed._worker.connection.groups, []
+    with patch.dict(vars(groups), control=Mock(wraps=groups.control)):
+        for iteration in range(28):
+            factor = torch.nan if (rank, iteration) in {(1, 2), (3, 2), (4, 5)} else 1
+            (loops.loss(model, loops.batch(rank, iteration)) * factor).backward()
+            if torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+                optimizer.step()
+            else:
+                skipped.append(iteration)
+            optimizer.zero_grad()
+        receivers = {call.args[1] for call in groups.control.send.call_args_list}
+    relaxed.detach()
+    return skipped, receivers
+
+
+def test_on_a_ring_the_reports_reach_all_workers_through_their_neighbours(pool: Pool) -> None:
+    skipped, receivers = zip(*pool.run(on_a_ring, 5), strict=True)
+    assert len(skipped[0]) == 2 and all(each == skipped[0] for each in skipped)
+    assert list(receivers) == [{(rank - 1) % 5, (rank + 1) % 5} for rank in range(5)]
 
 
 def test_a_nan_in_an_earlier_pass_of_the_step_counts(pool: Pool) -> None:
