@@ -1,0 +1,1 @@
+"""How do the costs of a rank grow with the workers?"""
