@@ -19,7 +19,9 @@ example, rank 0 has `wait:7` and rank 1 has `wait:4`. Rank 1 changes its own key
 to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rounds 7 and 4.
 
 A poll reads only a few random neighbours, so its cost doesn't grow with the workers. No rank is favoured: a high rank
-may claim most of the neighbours that it reads, and a low rank may be claimed by most of those that read it.
+may claim most of the neighbours that it reads, and a low rank may be claimed by most of those that read it. Two
+last waiting workers would rarely draw each other, so a poll also reads the key `waiter/EXCHANGE`, in which waiting
+workers take turns to write their rank.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ URGENT_POLL_INTERVAL = 0.005
 YIELD_FOR = MAX_POLL_INTERVAL
 """Seconds for which a new request lets waiting peers of higher rank claim it, before it claims one of lower rank."""
 SAMPLED_CANDIDATES = 4
-"""A request for any ready peer reads the keys of at most this many candidates in one poll."""
+"""A request for any ready peer draws at most this many random candidates in one poll."""
 IDLE = "idle"
 
 
@@ -95,6 +97,8 @@ class Matchmaker:
         self._published_rounds: dict[str, int] = {}
         self._requested_by: dict[str, tuple[int, set[int]]] = {}
         """By exchange, a round and the ranks that had requested it when its key was last read."""
+        self._last_waiters: dict[str, str] = {}
+        """By exchange, the last value that this worker has seen in the key `waiter`."""
         self._random = random.Random(self._rank)  # The script's own random numbers must not change.
         self._lock = threading.RLock()
         self._poll_started = 0.0
@@ -153,6 +157,7 @@ class Matchmaker:
             self._match_counts.clear()
             self._published_rounds.clear()
             self._requested_by.clear()
+            self._last_waiters.clear()
             self.generation = self.barrier.reached
 
     def members_are_ready(self, request: MatchRequest) -> bool:
@@ -284,28 +289,33 @@ class Matchmaker:
             self._publish(own_key, waiting)
         # Nobody waits for a worker that fails between two rounds, so the detector also checks the next candidate.
         self.detector.ask_soon(self.missing(request)[:1])
-        if not claim:
-            return None
+        return self._claim(request, own_key, waiting, self._sample(request, candidates)) if claim else None
+
+    def _sample(self, request: MatchRequest, candidates: list[int]) -> list[int]:
+        """Return a few random candidates, followed by a candidate that has recently said that it waits."""
         sample = self._random.sample(candidates, min(SAMPLED_CANDIDATES, len(candidates)))
-        return self._claim(request, own_key, waiting, sample)
+        if len(sample) == len(candidates):
+            return sample
+        # This worker replaces only a rank that it has already tried, so no waiting worker is overlooked.
+        key, tried = f"{self.generation}/waiter/{request.exchange}", self._last_waiters.get(request.exchange, "")
+        waiter = self._last_waiters[request.exchange] = self.store.compare_set(key, tried, str(self._rank)).decode()
+        return [*sample, int(waiter)] if int(waiter) in set(candidates) - set(sample) else sample
 
     def _claim(self, request: MatchRequest, own_key: str, waiting: str, candidates: list[int]) -> Match | None:
         """Claim a waiting candidate of lower rank. Returns None if there is none, or if another worker was faster."""
-        keys = {r: self._pair_key(request, r) for r in candidates if r < self._rank}
-        claimable = {r: value for r, key in keys.items() if (value := self._read(key)).startswith("wait:")}
-        if claimable and self._yields_to_higher_rank(request, [r for r in candidates if r > self._rank]):
+        values = ((r, self._read(self._pair_key(request, r))) for r in candidates if r < self._rank)
+        rank, value = next(((r, value) for r, value in values if value.startswith("wait:")), (None, ""))
+        if rank is None or self._yields_to_higher_rank(request, [r for r in candidates if r > self._rank]):
             return None
-        if not claimable or not self._compare_and_set(own_key, waiting, f"busy:{request.round}"):
+        if not self._compare_and_set(own_key, waiting, f"busy:{request.round}"):
             return None
-        for rank, value in claimable.items():
-            tag = self._match_counts[request.exchange, rank]
-            claim = f"met:{self._rank}:{request.round}:{tag}"
-            if self._compare_and_set(keys[rank], value, claim):
-                self._publish(own_key, IDLE)
-                self._match_counts[request.exchange, rank] = tag + 1
-                return Match(((rank, int(value.removeprefix("wait:"))),), tag)
-        self._publish(own_key, waiting)
-        return None
+        tag = self._match_counts[request.exchange, rank]
+        if not self._compare_and_set(self._pair_key(request, rank), value, f"met:{self._rank}:{request.round}:{tag}"):
+            self._publish(own_key, waiting)
+            return None
+        self._publish(own_key, IDLE)
+        self._match_counts[request.exchange, rank] = tag + 1
+        return Match(((rank, int(value.removeprefix("wait:"))),), tag)
 
     def _yields_to_higher_rank(self, request: MatchRequest, higher: list[int]) -> bool:
         """Whether to let a waiting peer of higher rank claim this worker. Otherwise that peer could wait forever."""

@@ -51,6 +51,23 @@ def run(workers: int, who: str, turns: int = 300) -> tuple[float, list[int], Cou
     return store.round_trips / sum(matches), matches, store
 
 
+def burst(workers: int, times: int = 10) -> tuple[float, int]:
+    """All workers request a peer at once. Return the round trips of a match, and the polls of the last worker."""
+    store, draw = CountingStore(), random.Random(0)
+    makers, most_polls = matchmakers(workers, store), 0
+    for round in range(times):
+        waiting, polls = set(range(workers)), 0
+        for rank, maker in enumerate(makers):
+            others = tuple(waiting - {rank})
+            maker.request(MatchRequest("weights", round, lambda _, r=rank, w=waiting: w.remove(r), candidates=others))
+        while waiting:
+            polls += 1
+            for rank in draw.sample(sorted(waiting), len(waiting)):
+                makers[rank]._poll()
+        most_polls = max(most_polls, polls)
+    return store.round_trips / (times * workers), most_polls
+
+
 @pytest.fixture(autouse=True)
 def without_a_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(matchmaking, "YIELD_FOR", 0)
@@ -61,6 +78,12 @@ def test_a_pairing_of_64_workers_costs_as_much_as_one_of_8_and_favours_no_rank()
     assert many[0] <= 1.3 * few[0]
     quarters = [sum(many[1][first : first + 16]) for first in range(0, 64, 16)]
     assert min(quarters) >= 0.8 * max(quarters)
+
+
+def test_the_last_workers_of_a_burst_find_each_other_soon() -> None:
+    """With random candidates alone, the last two of 256 workers would need about 64 polls."""
+    few, many = burst(8), burst(256, times=3)
+    assert many[0] <= 1.3 * few[0] and many[1] <= 20
 
 
 def test_a_round_of_known_peers_costs_the_same_for_any_ring_and_leaves_no_keys() -> None:
