@@ -90,8 +90,9 @@ process keeps its groups until it ends."""
 
 SIZE_BYTES = 8
 """The first message of `ProcessGroups.gather` begins with the size of the value, in this many bytes."""
-SHORT = 8192
-"""This many bytes of the value follow in the same message."""
+FIRST_MESSAGES_BYTES, SHORTEST, LONGEST = 1 << 15, 512, 8192
+"""The first messages of a worker have room for FIRST_MESSAGES_BYTES of values together, and each for SHORTEST to
+LONGEST bytes. They are padded to this size, which would be costly with many workers."""
 MAX_GATHERED = 1 << 28
 """The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
@@ -190,20 +191,21 @@ class ProcessGroups:
         """Return the `value` of every worker, by rank. Tuples become lists.
 
         Values travel as compressed msgpack, not as pickles, so that no worker can make another worker run code. The
-        first SHORT bytes travel in one message, which saves a round trip. The rest follows in a second message.
+        first bytes travel in one message, which saves a round trip. The rest follows in a second message.
         """
+        short = min(max(FIRST_MESSAGES_BYTES // self.workers, SHORTEST), LONGEST)
         raw = torch.frombuffer(bytearray(zlib.compress(msgspec.msgpack.encode(value), level=1)), dtype=torch.uint8)
-        first = torch.zeros(SIZE_BYTES + SHORT, dtype=torch.uint8, device="cpu")
+        first = torch.zeros(SIZE_BYTES + short, dtype=torch.uint8, device="cpu")
         first[:SIZE_BYTES] = torch.tensor([raw.numel()], device="cpu").view(torch.uint8)
-        first[SIZE_BYTES:][: raw.numel()] = raw[:SHORT]
+        first[SIZE_BYTES:][: raw.numel()] = raw[:short]
         gathered = self.gather_tensors(first)
         sizes = [int(part[:SIZE_BYTES].clone().view(torch.int64)) for part in gathered]
         values = [part[SIZE_BYTES:] for part in gathered]
         if wrong := [rank for rank, size in enumerate(sizes) if not 0 < size <= MAX_GATHERED]:
             raise CollectiveError(f"rank {wrong[0]} has announced a value of {sizes[wrong[0]]} bytes")
-        if (longest := max(sizes)) > SHORT:
-            rest = torch.zeros(longest - SHORT, dtype=torch.uint8, device="cpu")
-            rest[: max(raw.numel() - SHORT, 0)] = raw[SHORT:]
+        if (longest := max(sizes)) > short:
+            rest = torch.zeros(longest - short, dtype=torch.uint8, device="cpu")
+            rest[: max(raw.numel() - short, 0)] = raw[short:]
             values = [torch.cat(parts) for parts in zip(values, self.gather_tensors(rest), strict=True)]
         return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
 
