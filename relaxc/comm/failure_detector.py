@@ -48,6 +48,8 @@ MAX_GAP = 5.0
 """Seconds. Two missing answers that are further apart don't show that the process was silent in between."""
 LONG_WAIT = 30.0
 """Seconds after which a wait is logged."""
+MOST_NAMED = 4
+"""A message describes at most this many ranks."""
 SILENT = 10.0
 """Seconds without an answer after which a worker is lost, if the run can go on without it."""
 INTERVAL = 0.25
@@ -351,6 +353,12 @@ class Wait:
     since: float = field(default_factory=time.monotonic)
 
 
+def first_of(ranks: Sequence[str]) -> str:
+    """Join the descriptions of the first ranks, and count the others."""
+    more = f", and {len(ranks) - MOST_NAMED} more" if len(ranks) > MOST_NAMED else ""
+    return ", ".join(ranks[:MOST_NAMED]) + more
+
+
 class WaitLog:
     """Logs a wait after LONG_WAIT seconds, and again each time that its length has doubled."""
 
@@ -449,7 +457,7 @@ class FailureDetector:
         """Ask all other ranks, and name the ranks that have never answered, with their addresses."""
         others = {rank: self.processes[rank] for rank in self.others}
         self.tracker.ask(others.values(), 0)
-        return ", ".join(f"rank {r} at {p.address}" for r, p in others.items() if self.tracker[p].answer is None)
+        return first_of([f"rank {r} at {p.address}" for r, p in others.items() if self.tracker[p].answer is None])
 
     def declare_lost(self, rank: int, reason: str) -> None:
         self._found.setdefault(rank, reason)
@@ -482,4 +490,4 @@ class FailureDetector:
         """Name `ranks` with their progress. Leave out the ranks that wait too, unless all do."""
         histories = {rank: self.tracker[self.processes[rank]] for rank in sorted(ranks)}
         late = [rank for rank, h in histories.items() if h.no_answer or h.answer is None or not h.answer.waits]
-        return ", ".join(f"rank {r} ({histories[r].describe(self.processes[r])})" for r in late or histories)
+        return first_of([f"rank {r} ({histories[r].describe(self.processes[r])})" for r in late or histories])

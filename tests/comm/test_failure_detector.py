@@ -151,3 +151,8 @@ def test_in_a_ring_only_the_neighbours_of_a_worker_have_to_reach_it() -> None:
         return [s.rank for s in schedules if s.rank not in {2, *lost} and s.has_to_ask(2, 0, lost)]
 
     assert [asking(set()), asking({1}), asking({1, 3})] == [[1, 3], [3], [0, 4, 5]]
+
+
+def test_a_message_names_only_the_first_of_many_ranks() -> None:
+    assert failure_detector.first_of(list("abcd")) == "a, b, c, d"
+    assert failure_detector.first_of(list("abcdef")) == "a, b, c, d, and 2 more"
