@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import resource
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -83,6 +85,11 @@ def in_automatic_mode(rank: int, _workers: int) -> tuple[set[str], int]:
 
 def test_automatic_mode_stays_with_ddp_and_says_why(pool: Pool) -> None:
     assert pool.run(in_automatic_mode, 2) == [({"allreduce"}, 1)] * 2
+
+
+def test_relaxc_run_raises_the_soft_limit_for_the_store_of_torchrun() -> None:
+    command = f"ulimit -Sn 100; {sys.executable} -m relaxc run -- sh -c 'ulimit -Sn'"
+    assert int(subprocess.run(["sh", "-c", command], capture_output=True, check=True).stdout) > 100
 
 
 def group_sizes(rank: int, _workers: int, spec: str, hosts: str) -> list[int]:
