@@ -91,6 +91,16 @@ def run_collectives(rank: int, workers: int, nonblocking: str) -> None:
     assert received[0].item() == (rank - 1) % workers
 
 
+def class_of_backend(_rank: int, _workers: int) -> str:
+    device = gpu.use_nccl()
+    return type(dist.group.WORLD._get_backend(device)).__name__
+
+
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="the default backend of older versions isn't nccl2")
+def test_the_tests_run_with_nccl2(pool: Pool) -> None:
+    assert pool.run(class_of_backend, 1) == ["ProcessGroupNCCL2"]
+
+
 @pytest.mark.parametrize("nonblocking", ["0", "1"])
 def test_collectives_of_nccl(nonblocking: str, pool: Pool) -> None:
     pool.run(run_collectives, 3, nonblocking)
