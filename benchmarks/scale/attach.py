@@ -1,8 +1,8 @@
-"""Counts the bytes that a rank decodes in `attach`, for a model with the tensors of Llama 3 8B.
+"""Estimates the memory of the values that a rank decodes in `attach`, for a model with the tensors of Llama 3 8B.
 
-Real ranks attach `two_bits` to a narrow model with these tensors. A rank decodes one answer of each rank in each of the
-gathers, so the bytes for 1,024 replicas follow from the bytes for one answer. The messages of the whole model enter an
-answer as one hash, which is computed here from the real schedule for 1,024 replicas.
+Real ranks attach `two_bits` to a narrow model with these tensors. Each rank contributes one value to each gather, so
+the result for 8 ranks is scaled to 1,024. The messages of a schedule enter these values only as one hash, whose size is
+recorded for the real schedule of 1,024 replicas.
 """
 
 import tracemalloc

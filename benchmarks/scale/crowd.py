@@ -51,7 +51,7 @@ def preload() -> None:
 
 @contextmanager
 def crowded() -> Iterator[None]:
-    """Prepare this process for forking many ranks. They skip the FX trace, whose cost doesn't depend on them."""
+    """Prepare this process for forking many ranks. They skip tracing, whose cost is independent of their number."""
     preload()
     prctl = ctypes.CDLL(None).prctl
     with ExitStack() as stack:

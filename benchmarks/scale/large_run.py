@@ -26,7 +26,7 @@ from relaxc.tools.hosts.hosts import INTERFACE
 
 RESULTS = Results.beside(__file__)
 CLUSTERS = ((32, 1, "4Mbps, 1ms"), (16, 8, "2Mbps, 50ms"))
-"""The hosts, the ranks on each host, and the link. It is so slow that it limits a step, and the two cores don't."""
+"""The hosts, the ranks on each host, and the link. The link is the bottleneck, rather than the two cores."""
 TOKENS, WIDTH = 2048, 256
 STEPS = 14
 """The first steps run with DDP. The trial of the plan ends before the last step."""

@@ -19,7 +19,7 @@ STEPS = {DDP: 2, "two_bits": 2, "compress=8bit, topology=ring, delay=2": 12}
 WORKERS = (4, 8, 16, 32, 64)
 WARM_UP = 2
 WIDTH = 512
-"""The matrix of the model has 64 blocks of the codec, so each worker owns one."""
+"""The matrix of the model has 64 blocks of the codec, so each of up to 64 workers owns at least one."""
 
 
 def train(plan: "relaxc.Plan | None", counted: int, meter: Meter) -> Row:

@@ -69,7 +69,13 @@ def _steps_for_a_round(row: Row) -> str:
 
 
 def pairings() -> str:
-    header = ["spec", "workers", "steps for a round", "round trips for a round", "highest to lowest quarter"]
+    header = [
+        "spec",
+        "workers",
+        "steps per round",
+        "store round trips per round",
+        "rounds: top quarter / bottom quarter of the ranks",
+    ]
     rows = (
         [
             f"`{row['spec']}`",
@@ -91,7 +97,7 @@ def swarm_losses() -> str:
     header = [
         "workers",
         "steps",
-        "steps for a pairing",
+        "steps per round",
         "loss of `swarm`",
         "DDP with the same rate",
         "DDP with its best rate",

@@ -26,7 +26,7 @@ STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
 
 STORE_CLIENTS = 4096
-"""Each rank opens a further connection to the store, whose server may be in the command, as it is in torchrun."""
+"""The command may open this many more files. torchrun hosts the store, to which relaxc adds a connection per rank."""
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this host has trained with a plan\n"

@@ -26,8 +26,8 @@ from relaxc.comm.store_reads import peek
 STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
 MOST_POSITIONS = 4
-"""A worker reads the positions of at most this many awaited ranks, which follow its own rank. Each read takes a round
-trip, and meanwhile the thread can't answer the failure reports of other workers."""
+"""A search reads the positions of at most this many awaited ranks, starting after its own rank and wrapping around.
+Each read takes a round trip, and meanwhile the thread can't answer the failure reports of other workers."""
 SAME_LOOP = (
     "let all workers leave the loop after the same step: all-reduce a decision that depends on a worker's own loss, "
     "weights or gradients. Give all workers the same number of batches"

@@ -353,10 +353,10 @@ class Wait:
     since: float = field(default_factory=time.monotonic)
 
 
-def first_of(ranks: Sequence[str]) -> str:
-    """Join the descriptions of the first ranks, and count the others."""
-    more = f", and {len(ranks) - MOST_NAMED} more" if len(ranks) > MOST_NAMED else ""
-    return ", ".join(ranks[:MOST_NAMED]) + more
+def join_truncated(descriptions: Sequence[str]) -> str:
+    """Join the first MOST_NAMED descriptions of ranks, and count the others."""
+    more = f", and {len(descriptions) - MOST_NAMED} more" if len(descriptions) > MOST_NAMED else ""
+    return ", ".join(descriptions[:MOST_NAMED]) + more
 
 
 class WaitLog:
@@ -454,10 +454,10 @@ class FailureDetector:
         self._suspects.update(ranks)
 
     def never_reached(self) -> str:
-        """Ask all other ranks, and name the ranks that have never answered, with their addresses."""
+        """Ask all other ranks, and name the first ranks that have never answered, with their addresses."""
         others = {rank: self.processes[rank] for rank in self.others}
         self.tracker.ask(others.values(), 0)
-        return first_of([f"rank {r} at {p.address}" for r, p in others.items() if self.tracker[p].answer is None])
+        return join_truncated([f"rank {r} at {p.address}" for r, p in others.items() if self.tracker[p].answer is None])
 
     def declare_lost(self, rank: int, reason: str) -> None:
         self._found.setdefault(rank, reason)
@@ -487,7 +487,7 @@ class FailureDetector:
         return INTERVAL
 
     def _describe(self, ranks: Iterable[int]) -> str:
-        """Name `ranks` with their progress. Leave out the ranks that wait too, unless all do."""
+        """Name the first of `ranks` with their progress. Leave out the ranks that wait too, unless all do."""
         histories = {rank: self.tracker[self.processes[rank]] for rank in sorted(ranks)}
         late = [rank for rank, h in histories.items() if h.no_answer or h.answer is None or not h.answer.waits]
-        return first_of([f"rank {r} ({histories[r].describe(self.processes[r])})" for r in late or histories])
+        return join_truncated([f"rank {r} ({histories[r].describe(self.processes[r])})" for r in late or histories])

@@ -15,7 +15,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from math import inf
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import msgspec
 import torch
@@ -98,14 +98,14 @@ def connect(
         make_groups: Each function makes one Gloo group.
         gather: Returns the given value of each worker, by rank. It raises an exception if a worker doesn't come.
         store: The store in which a worker reports that it can't reach another worker.
-        shortage: The result of `reserve_files`. If any worker has a shortage, no worker connects.
+        shortage: The result of `make_room_for_groups`. If any worker has a shortage, no worker connects.
         seconds: The connections must open within this time, or within Gloo's timeout.
 
     Raises:
         ExchangeError: (RX0692) A worker lacks file descriptors. On the other workers, the error is a WorkerLost.
     """
-    if shortage:  # This worker makes no group, and the call raises the error once all workers know the shortage.
-        _decode_addresses(gather(msgspec.msgpack.encode(shortage)), len(make_groups), ExchangeError)
+    if shortage:
+        _report_shortage(gather, shortage)
     stores = [AddressStore() for _ in make_groups]
     groups: list[Future[dist.ProcessGroup]] = []
     try:
@@ -113,7 +113,7 @@ def connect(
         for group, group_store in zip(groups, stores, strict=True):
             wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
         addresses = [s.address.result() if s.address.done() else None for s in stores]
-        all_addresses = _decode_addresses(gather(msgspec.msgpack.encode(addresses)), len(stores), WorkerLost)
+        all_addresses = _decode_addresses(gather(msgspec.msgpack.encode(addresses)), len(stores))
     except BaseException as error:
         for group_store in stores:
             group_store.addresses.set_exception(error)
@@ -205,12 +205,18 @@ def abort(group: dist.ProcessGroup) -> None:
             _receive_nothing(group).wait(timedelta(milliseconds=1))
 
 
-def _decode_addresses(values: Sequence[bytes], groups: int, shortage_error: type[ExchangeError]) -> list[Addresses]:
-    """Return the addresses of each worker in all groups. A worker that lacks file descriptors has sent a text instead.
+def _report_shortage(gather: Callable[[bytes], Sequence[bytes]], shortage: str) -> NoReturn:
+    """Send `shortage` in place of this worker's addresses, and raise ExchangeError (RX0692)."""
+    own = msgspec.msgpack.encode(shortage)
+    rank = gather(own).index(own)
+    raise ExchangeError(TOO_FEW_FILES, f"rank {rank} {shortage}", RAISE_THE_LIMIT)
+
+
+def _decode_addresses(values: Sequence[bytes], groups: int) -> list[Addresses]:
+    """Return the addresses of each worker in all groups.
 
     Raises:
-        ExchangeError: RX0692, of the class `shortage_error`, for such a text. RX0601 if a worker makes another number
-            of groups.
+        ExchangeError: RX0692 if a worker has reported a shortage, RX0601 if it makes another number of groups.
         RuntimeError: A value is malformed.
     """
     try:
@@ -219,7 +225,7 @@ def _decode_addresses(values: Sequence[bytes], groups: int, shortage_error: type
         raise RuntimeError(f"a worker has a malformed address: {error}") from error
     for rank, answer in enumerate(answers):
         if isinstance(answer, str):
-            raise shortage_error(TOO_FEW_FILES, f"rank {rank} {answer}", RAISE_THE_LIMIT)
+            raise WorkerLost(TOO_FEW_FILES, f"rank {rank} {answer}", RAISE_THE_LIMIT)
     if any(len(addresses) != groups for addresses in answers):
         message = "the workers have different plans: they need different numbers of connections"
         raise ExchangeError("RX0601", message, "give every worker the same plan")

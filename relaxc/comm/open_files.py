@@ -30,7 +30,7 @@ def raise_soft_limit(files: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + files, hard), hard))
 
 
-def reserve_files(groups: int, workers: int, processes: int) -> str:
+def make_room_for_groups(groups: int, workers: int, processes: int) -> str:
     """Raise the soft limit for `groups` Gloo groups of `workers` each. Return why they don't fit, or "".
 
     `processes` is the size of the run. The failure detector may open a socket to each process at any time.

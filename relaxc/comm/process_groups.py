@@ -36,7 +36,7 @@ from relaxc.comm.group_addresses import (
     start_all_to_all,
     unreached_error,
 )
-from relaxc.comm.open_files import TOO_FEW_FILES, reserve_files
+from relaxc.comm.open_files import TOO_FEW_FILES, make_room_for_groups
 from relaxc.comm.rendezvous import (
     Rendezvous,
     at_most,
@@ -90,9 +90,9 @@ process keeps its groups until it ends."""
 
 SIZE_BYTES = 8
 """The first message of `ProcessGroups.gather` begins with the size of the value, in this many bytes."""
-FIRST_MESSAGES_BYTES, SHORTEST, LONGEST = 1 << 15, 512, 8192
-"""The first messages of a worker have room for FIRST_MESSAGES_BYTES of values together, and each for SHORTEST to
-LONGEST bytes. They are padded to this size, which would be costly with many workers."""
+INLINE_BUDGET, MIN_INLINE, MAX_INLINE = 1 << 15, 512, 8192
+"""The first message is padded to INLINE_BUDGET / workers bytes of the value, within these bounds. So the padding stays
+cheap with many workers."""
 MAX_GATHERED = 1 << 28
 """The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
@@ -143,8 +143,8 @@ class ProcessGroups:
     latency: float
     """The one-way delay between this worker and the store, in seconds."""
     detector: FailureDetector
-    channels: dict[str, list[dist.ProcessGroup]] = field(default_factory=dict)
-    """By channel, the groups over which it spreads its messages. It has only the channels that send over Gloo."""
+    by_channel: dict[str, list[dist.ProcessGroup]] = field(default_factory=dict)
+    """The groups over which each channel spreads its messages. It has only the channels that send over Gloo."""
     matching_store: RecoverableStore | None = None
     """In an elastic run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
@@ -166,7 +166,7 @@ class ProcessGroups:
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
         vars(self).pop("control", None)
-        self.channels.clear()
+        self.by_channel.clear()
         self.gathers.clear()
 
     def abort(self) -> None:
@@ -177,7 +177,7 @@ class ProcessGroups:
         if self.waiter is not None:
             self.waiter.abort()
         try:
-            groups: list[dist.ProcessGroup | StoreGroup] = [self.control, *chain(*self.channels.copy().values())]
+            groups: list[dist.ProcessGroup | StoreGroup] = [self.control, *chain(*self.by_channel.copy().values())]
         except AttributeError:  # they are closed
             return
         for group in groups:
@@ -193,19 +193,19 @@ class ProcessGroups:
         Values travel as compressed msgpack, not as pickles, so that no worker can make another worker run code. The
         first bytes travel in one message, which saves a round trip. The rest follows in a second message.
         """
-        short = min(max(FIRST_MESSAGES_BYTES // self.workers, SHORTEST), LONGEST)
+        inline = min(max(INLINE_BUDGET // self.workers, MIN_INLINE), MAX_INLINE)
         raw = torch.frombuffer(bytearray(zlib.compress(msgspec.msgpack.encode(value), level=1)), dtype=torch.uint8)
-        first = torch.zeros(SIZE_BYTES + short, dtype=torch.uint8, device="cpu")
+        first = torch.zeros(SIZE_BYTES + inline, dtype=torch.uint8, device="cpu")
         first[:SIZE_BYTES] = torch.tensor([raw.numel()], device="cpu").view(torch.uint8)
-        first[SIZE_BYTES:][: raw.numel()] = raw[:short]
+        first[SIZE_BYTES:][: raw.numel()] = raw[:inline]
         gathered = self.gather_tensors(first)
         sizes = [int(part[:SIZE_BYTES].clone().view(torch.int64)) for part in gathered]
         values = [part[SIZE_BYTES:] for part in gathered]
         if wrong := [rank for rank, size in enumerate(sizes) if not 0 < size <= MAX_GATHERED]:
             raise CollectiveError(f"rank {wrong[0]} has announced a value of {sizes[wrong[0]]} bytes")
-        if (longest := max(sizes)) > short:
-            rest = torch.zeros(longest - short, dtype=torch.uint8, device="cpu")
-            rest[: max(raw.numel() - short, 0)] = raw[short:]
+        if (longest := max(sizes)) > inline:
+            rest = torch.zeros(longest - inline, dtype=torch.uint8, device="cpu")
+            rest[: max(raw.numel() - inline, 0)] = raw[inline:]
             values = [torch.cat(parts) for parts in zip(values, self.gather_tensors(rest), strict=True)]
         return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
 
@@ -295,14 +295,14 @@ def _unpack(raw: torch.Tensor, rank: int) -> Any:
 def make_groups(
     rendezvous: Rendezvous,
     timeout: timedelta | float | None,
-    channels: Mapping[str, int] = {},
+    connections: Mapping[str, int] = {},
     detector: FailureDetector | None = None,
     gloo: Gloo = Gloo.NEEDED,
     connect_seconds: float = inf,
 ) -> ProcessGroups:
     """Make the process groups of a plan. All workers of `rendezvous` call this.
 
-    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `channels` has the number of
+    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `connections` has the number of
     groups for each channel that is already known to send over Gloo; `gloo_channels` connects the others. `detector` is
     the failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without
     Gloo. `connect_seconds` is a shorter limit for each wait until the groups are connected.
@@ -328,8 +328,10 @@ def make_groups(
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
             latency = measure_latency(store) if latency is None else latency
-            count = 1 + sum(channels.values())
-            made = _connect_gloo(Rendezvous(store, rank, workers), count, detector, limit, gloo, connect_seconds)
+            count = 1 + sum(connections.values())
+            made = _connect_or_fall_back(
+                Rendezvous(store, rank, workers), count, detector, limit, gloo, connect_seconds
+            )
     except ExchangeError:
         raise
     except RuntimeError as error:
@@ -354,12 +356,14 @@ def make_groups(
         detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
         control = cast("dist.ProcessGroup", StoreGroup(PrefixStore("control", store), rank, workers, limit))
         return groups(control, gloo=Gloo.ABSENT)
-    return groups(made[0], channels=_by_channel(channels, made[1:]))
+    return groups(made[0], by_channel=_by_channel(connections, made[1:]))
 
 
-def _by_channel(counts: Mapping[str, int], groups: Sequence[dist.ProcessGroup]) -> dict[str, list[dist.ProcessGroup]]:
+def _by_channel(
+    connections: Mapping[str, int], groups: Sequence[dist.ProcessGroup]
+) -> dict[str, list[dist.ProcessGroup]]:
     remaining = iter(groups)
-    return {name: list(islice(remaining, count)) for name, count in counts.items()}
+    return {name: list(islice(remaining, count)) for name, count in connections.items()}
 
 
 def _connect_groups(
@@ -372,11 +376,11 @@ def _connect_groups(
 ) -> list[dist.ProcessGroup]:
     """Return `count` Gloo groups with the timeout `limit`. `gather` and `seconds` are as for `connect`."""
     store, rank, workers, *_ = place
-    shortage = reserve_files(count, workers, len(detector.processes))
+    shortage = make_room_for_groups(count, workers, len(detector.processes))
     return connect([partial(_make_group, rank, workers, limit)] * count, gather, store, shortage, seconds)
 
 
-def _connect_gloo(
+def _connect_or_fall_back(
     place: Rendezvous, count: int, detector: FailureDetector, limit: timedelta, gloo: Gloo, seconds: float
 ) -> list[dist.ProcessGroup]:
     """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups.
@@ -444,21 +448,21 @@ class Channels:
     programs: native.Channel
 
 
-def gloo_channels(groups: ProcessGroups, counts: Mapping[str, int], window: int) -> Channels:
+def gloo_channels(groups: ProcessGroups, connections: Mapping[str, int], window: int) -> Channels:
     """Return the channels over Gloo, and connect those that `make_groups` hasn't. Collective.
 
-    `counts` has the number of groups for each channel that the plan uses. Raises ExchangeError as `join_group` does.
+    `connections` has the number of groups for each channel that the plan uses. Raises ExchangeError as `join_group` does.
     """
-    missing = {name: count for name, count in counts.items() if name not in groups.channels}
+    missing = {name: count for name, count in connections.items() if name not in groups.by_channel}
     if missing and groups.workers > 1:
         place = Rendezvous(groups.store, groups.rank, groups.workers)
         count, seconds = sum(missing.values()), groups.connect_seconds
         with groups.detector.waiting(), during_attach(groups.rank):
             made = _connect_groups(place, count, groups.detector, groups.timeout, groups.gather, seconds)
-        groups.channels.update(_by_channel(missing, made))
+        groups.by_channel.update(_by_channel(missing, made))
 
     def channel(name: str) -> native.Channel:
-        of_channel = groups.channels.get(name, [])
+        of_channel = groups.by_channel.get(name, [])
         return native.Channel(next(iter(of_channel), None), more_groups=of_channel[1:], window=window)
 
     return Channels(channel(GRADIENTS), channel(PROGRAMS))

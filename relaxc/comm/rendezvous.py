@@ -78,7 +78,7 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     rank, workers = dist.get_rank(group), dist.get_world_size(group)
     if users_group is None or rank < 0:
         raise ExchangeError("RX0600", "this process is not in the group", "attach only on the members of `group`")
-    # Before any group connects, the failure detector opens a socket to each worker, and each worker one to the store.
+    # Before any group connects, a process needs a socket per worker for liveness probes, and one if it hosts the store.
     raise_soft_limit(2 * workers + SPARE_FILES)
     store_of_script = default_store()
     counts = _attach_counts.setdefault(store_of_script, Counter())

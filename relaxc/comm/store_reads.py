@@ -12,7 +12,8 @@ NO_VALUE = "\0absent"
 
 def peek(store: Any, key: str) -> bytes | None:
     """Return the value of `key`, or None if the key is missing. This takes one round trip."""
-    value = bytes(store.compare_set(key, NO_VALUE, NO_VALUE))  # For a missing key, it returns the expected value.
+    # For a missing key, `compare_set` writes nothing and returns the expected value, unless that value is empty.
+    value = bytes(store.compare_set(key, NO_VALUE, NO_VALUE))
     return None if value == NO_VALUE.encode() else value
 
 

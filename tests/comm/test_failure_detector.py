@@ -154,5 +154,5 @@ def test_in_a_ring_only_the_neighbours_of_a_worker_have_to_reach_it() -> None:
 
 
 def test_a_message_names_only_the_first_of_many_ranks() -> None:
-    assert failure_detector.first_of(list("abcd")) == "a, b, c, d"
-    assert failure_detector.first_of(list("abcdef")) == "a, b, c, d, and 2 more"
+    assert failure_detector.join_truncated(list("abcd")) == "a, b, c, d"
+    assert failure_detector.join_truncated(list("abcdef")) == "a, b, c, d, and 2 more"

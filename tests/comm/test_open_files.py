@@ -1,4 +1,4 @@
-"""A plan opens only the sockets that it uses, and never ends a run for lack of file descriptors."""
+"""A plan opens only the sockets that it uses. If they don't fit, it raises RX0692 before Gloo aborts the process."""
 
 from __future__ import annotations
 

@@ -26,9 +26,7 @@ def after_a_slow_start(rank: int, _workers: int) -> None:
         until(lambda: len(searches) > 2 or rank == 1)
 
     def counted_search(watch: LoopWatch, awaited: set[int]) -> Any:
-        if (
-            rank == 0 and is_attached
-        ):  # Its stall in the step is shorter than STALL, so its position stays in the store.
+        if rank == 0 and is_attached:  # So its last position from the start stays in the store.
             return None
         found = find_deadlock(watch, awaited)
         searches.append(awaited)

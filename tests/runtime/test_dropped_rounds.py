@@ -29,7 +29,7 @@ def start(engine: native.Engine, round: int, *actions: tuple[ActionKind, int]) -
 
 def drop_a_round(rank: int, workers: int, peer_ends: bool) -> None:
     groups = make_groups(rendezvous_of(None), HANG, {"gradients": 1})
-    engine = native.Engine(native.Channel(groups.channels["gradients"][0]), rank, workers, 0, None, Mock(), True)
+    engine = native.Engine(native.Channel(groups.by_channel["gradients"][0]), rank, workers, 0, None, Mock(), True)
     send, receive = (ActionKind.SEND, 1 - rank), (ActionKind.RECEIVE, 1 - rank)
     if rank == 0:
         job, buffer = start(engine, 0, send, receive)

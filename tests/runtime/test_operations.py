@@ -53,7 +53,7 @@ def operations(watch: Watch | None = None) -> Any:
     torch.distributed.barrier()  # no worker may leave the group while another still connects
     runtime = load_runtime()
     made = runtime.Engine(
-        runtime.Channel(groups.channels["gradients"][0]),
+        runtime.Channel(groups.by_channel["gradients"][0]),
         groups.rank,
         groups.workers,
         SEED,

@@ -1,4 +1,4 @@
-"""Finds the peers over which a small report reaches all workers, without a message that the plan's topology lacks.
+"""Builds the graph along which workers forward their reports. It has the topology's edges, in both directions.
 
 In each *hop*, a worker passes all that it has heard to its peers. On a ring of 8 workers, these are its two neighbours,
 and all workers have all reports after 4 hops. A plan without a topology sends to all workers, and needs one hop.
@@ -24,7 +24,7 @@ class ReportGraph(NamedTuple):
 
 
 def report_graph(manifest: Manifest, workers: int, rank: int) -> ReportGraph:
-    """Return the graph of the topologies' first rounds, of as many as it takes to connect all workers.
+    """Return the peers of `rank`, in a graph that gains the topologies' edges round by round until it is connected.
 
     Without a topology, or if the topologies never connect all workers, return the complete graph.
     """

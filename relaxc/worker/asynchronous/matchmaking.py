@@ -18,10 +18,9 @@ Of two waiting neighbours, the higher rank claims the lower one, with two atomic
 example, rank 0 has `wait:7` and rank 1 has `wait:4`. Rank 1 changes its own key to `busy:4`, and then the key of rank 0
 to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rounds 7 and 4.
 
-A poll reads only a few random neighbours, so its cost doesn't grow with the workers. No rank is favoured: a high rank
-may claim most of the neighbours that it reads, and a low rank may be claimed by most of those that read it. Two
-last waiting workers would rarely draw each other, so a poll also reads the key `waiter/EXCHANGE`, in which waiting
-workers take turns to write their rank.
+A poll reads only a few random neighbours, so its cost doesn't grow with the workers. Matching is fair: high ranks
+mostly claim, and low ranks are mostly claimed. If only two workers wait, a random sample rarely has the other one. So
+each poll also tries the rank in the key `waiter/EXCHANGE`, which the waiting workers take turns to write.
 """
 
 from __future__ import annotations
@@ -172,7 +171,7 @@ class Matchmaker:
     def missing(self, request: MatchRequest) -> list[int]:
         """Return the ranks that a request waited for in the last poll. Any thread may call this method.
 
-        A request for any ready peer waits only for the first few candidates that follow this rank and aren't lost.
+        A request for any ready peer names only a few candidates, starting after this rank and wrapping around.
         """
         ranks = [r for r in request.members or request.candidates if r != self._rank and r not in self.detector.lost]
         if request.members is None:
@@ -296,7 +295,7 @@ class Matchmaker:
         sample = self._random.sample(candidates, min(SAMPLED_CANDIDATES, len(candidates)))
         if len(sample) == len(candidates):
             return sample
-        # This worker replaces only a rank that it has already tried, so no waiting worker is overlooked.
+        # The key is overwritten only if it still has the rank that this worker has tried last, so each entry is read.
         key, tried = f"{self.generation}/waiter/{request.exchange}", self._last_waiters.get(request.exchange, "")
         waiter = self._last_waiters[request.exchange] = self.store.compare_set(key, tried, str(self._rank)).decode()
         return [*sample, int(waiter)] if int(waiter) in set(candidates) - set(sample) else sample

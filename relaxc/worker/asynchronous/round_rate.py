@@ -9,9 +9,9 @@ from __future__ import annotations
 from relaxc.base.log import warn_once
 
 FIRST_WINDOW, LONGEST_WINDOW = 16, 256
-"""The rates are compared after this many possible rounds. Each window is twice as long as the previous one."""
+"""The rates are compared after each window of possible rounds. The window doubles up to LONGEST_WINDOW."""
 TOO_RARE = (
-    "rank %d has started an asynchronous exchange %s, although the spec asks for one every %.1f steps. A round is "
+    "rank %d has started an asynchronous exchange %s, although the spec allows one every %.1f steps. A round is "
     "skipped while the previous round waits for its peers or for the link, so the workers' weights may drift apart. "
     "Compress the exchange, give it a longer period, or limit its staleness with `async(max = N)`"
 )

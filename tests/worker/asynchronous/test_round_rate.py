@@ -27,8 +27,8 @@ def with_an_absent_peer(rank: int, _workers: int, spec: str) -> list[str]:
 @pytest.mark.parametrize(
     ("spec", "rates"),
     [
-        ("relax with swarm { period = 4 }", "only every 64.0 steps, although the spec asks for one every 4.0 steps"),
-        ("async_average", "only every 32.0 steps, although the spec asks for one every 2.0 steps"),
+        ("relax with swarm { period = 4 }", "only every 64.0 steps, although the spec allows one every 4.0 steps"),
+        ("async_average", "only every 32.0 steps, although the spec allows one every 2.0 steps"),
     ],
 )
 def test_the_warning_gives_both_rates(pool: Pool, spec: str, rates: str) -> None:
