@@ -74,7 +74,7 @@ def pairings() -> str:
         "workers",
         "steps per round",
         "store round trips per round",
-        "rounds: top quarter / bottom quarter of the ranks",
+        "top / bottom quarter",
     ]
     rows = (
         [

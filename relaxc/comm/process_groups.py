@@ -451,7 +451,7 @@ class Channels:
 def gloo_channels(groups: ProcessGroups, connections: Mapping[str, int], window: int) -> Channels:
     """Return the channels over Gloo, and connect those that `make_groups` hasn't. Collective.
 
-    `connections` has the number of groups for each channel that the plan uses. Raises ExchangeError as `join_group` does.
+    `connections` has the number of groups for each channel in use. Raises ExchangeError as `join_group` does.
     """
     missing = {name: count for name, count in connections.items() if name not in groups.by_channel}
     if missing and groups.workers > 1:
