@@ -153,6 +153,7 @@ class Verdicts:
         """Yield the members to exclude although they answer, with the reason."""
         silent, timeout = self._limits
         has_reported = self._id in tally.reports
+        can_go_on = len(tally.reports) >= tally.view.members[0].min_workers  # Otherwise an eviction would end the run.
         for id, history in self.histories(tally).items():
             is_fresh = history.no_answer is None and time.monotonic() - history.asked < MAX_ANSWER_AGE
             is_in_old_view = id in tally.present and id not in tally.reports
@@ -164,7 +165,7 @@ class Verdicts:
                 yield id, f"it hangs, without a forward pass or a step for {timeout:g} s"
             elif seconds_waiting > max(silent, LINK_REPORT_TIME):
                 yield id, f"it waits for the others, but has not written to the store for {silent:g} s"
-            elif self._timers.seconds(("awaited", id), is_awaited) > timeout:
+            elif self._timers.seconds(("awaited", id), is_awaited) > timeout and can_go_on:
                 yield id, f"it was not ready for the next view within {timeout:g} s"
 
 
