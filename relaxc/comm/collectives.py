@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import io
 import os
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, compress
+from itertools import accumulate, compress, islice
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,7 @@ PARTS = 64
 
 SIZE_TAG = 1
 BYTES_TAG = 2
+RECEIVES_AHEAD = 32
 
 _own_calls = 0
 _entered_blocks = _left_blocks = 0
@@ -307,6 +309,24 @@ def receive(tensor: torch.Tensor, rank: int, groups: ProcessGroups, tag: int = B
     """Receive into `tensor`, and return it. Raises CollectiveError if the connection fails."""
     groups.collective(groups.control.recv, [tensor], rank, tag, sent=0, peer=rank)
     return tensor
+
+
+def receive_each(tensors: Iterable[torch.Tensor], rank: int, groups: ProcessGroups) -> Iterator[torch.Tensor]:
+    """Receive into each tensor, and yield it when it has arrived. Raises CollectiveError if the connection fails.
+
+    Gloo sends a message only after its receive has begun. So RECEIVES_AHEAD receives begin early, and fill a long link.
+    """
+    remaining, begun = iter(tensors), deque[tuple[torch.Tensor, dist.Work]]()
+    while True:
+        try:
+            for tensor in islice(remaining, RECEIVES_AHEAD - len(begun)):
+                begun.append((tensor, groups.control.recv([tensor], rank, BYTES_TAG)))
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+        if not begun:
+            return
+        groups.collective(lambda: begun[0][1], sent=0, peer=rank)
+        yield begun.popleft()[0]
 
 
 @contextmanager

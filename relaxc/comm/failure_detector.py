@@ -351,6 +351,8 @@ class Wait:
     place: str
     ranks: Collection[int]
     since: float = field(default_factory=time.monotonic)
+    times_out: bool = True
+    """Whether an elastic run ends the view if the wait takes longer than the timeout."""
 
 
 def join_truncated(descriptions: Sequence[str]) -> str:
@@ -411,6 +413,8 @@ class FailureDetector:
         """Functions that return a current wait of this worker. The detector's thread calls them."""
         self.has_finished: Callable[[int], bool] = lambda _rank: False
         """Returns whether a rank has ended its plan. Such a rank counts as lost, even if its process still runs."""
+        self.transfer_seen_at = -inf
+        """In elastic training, when a state transfer has last made progress, by the monotonic clock."""
         self._suspects: set[int] = set()
         self._found: dict[int, str] = {}
         self._has_asked_all = False
@@ -445,6 +449,14 @@ class FailureDetector:
     def awaited(self) -> set[int]:
         """Return the ranks that this worker waits for at the moment."""
         return {rank for wait in self._waits() for rank in wait.ranks}
+
+    def seconds_since(self, start: float) -> float:
+        """Return the seconds of a wait that count toward its timeout. Progress of a state transfer restarts them."""
+        return time.monotonic() - max(start, self.transfer_seen_at)
+
+    def longest_wait(self) -> float:
+        """Return `seconds_since` for the oldest wait that `times_out`, or 0."""
+        return max((self.seconds_since(wait.since) for wait in self._waits() if wait.times_out), default=0.0)
 
     def _waits(self) -> list[Wait]:
         return [wait for source in list(self.wait_sources) if (wait := source()) is not None and wait.ranks]

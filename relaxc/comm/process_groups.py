@@ -60,6 +60,9 @@ BACKEND_TIMEOUT_FACTOR = 4
 """The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
 and torch aborts an NCCL group; relaxc should have named the failed worker before."""
 
+GLOO_TIMEOUT_IN_VIEWS = timedelta(hours=12)
+"""In elastic training, Gloo's timeout is at least this long. Gloo can't pause its timeout during a state transfer, so
+the membership's watcher ends a wait that takes too long."""
 OPTIONAL_GLOO_SECONDS, OPTIONAL_GLOO_SECONDS_PER_WORKER = 20.0, 0.5
 """A plan that NCCL can carry alone gives up Gloo after this time. Behind a firewall, Gloo tries for many minutes.
 Gloo connects to one worker after the other, so each worker adds a few round trips of a long link."""
@@ -377,6 +380,8 @@ def _connect_groups(
     """Return `count` Gloo groups with the timeout `limit`. `gather` and `seconds` are as for `connect`."""
     store, rank, workers, *_ = place
     shortage = make_room_for_groups(count, workers, len(detector.processes))
+    if isinstance(store, RecoverableStore):
+        limit = max(limit, GLOO_TIMEOUT_IN_VIEWS)
     return connect([partial(_make_group, rank, workers, limit)] * count, gather, store, shortage, seconds)
 
 

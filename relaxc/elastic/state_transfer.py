@@ -165,6 +165,7 @@ class StateTransfer:
         self._scheduled = scheduled
         self._groups = groups
         self._progress = progress
+        self._current = membership.current
         state = None if carried is None else carried.state
         empty = State(scheduled.manifest.hash)
         status = member_status(carried, progress, membership.iteration)
@@ -230,7 +231,8 @@ class StateTransfer:
     def _complete(self) -> State:
         """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
         if self._state is None:
-            self._state, self._latest = receive_state(self._training, self._scheduled, self._donor, self._groups)
+            received = receive_state(self._training, self._scheduled, self._donor, self._groups, self._current)
+            self._state, self._latest = received
         self._progress.take_over(MemberProgress(**self._common["progress"]))
         state = self._state.where(lambda key: key.kind != "control").updated(self._common["control"])
         return replace(state, passes=self._common["passes"], has_lost_a_round=False, is_outvoted=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 from zlib import crc32
@@ -24,7 +25,7 @@ from relaxc.comm.collectives import (
     checksums,
     decode,
     encode,
-    receive,
+    receive_each,
     receive_object,
     received_from,
     refuse_size,
@@ -34,6 +35,7 @@ from relaxc.comm.collectives import (
 from relaxc.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.elastic.optimizer_states import load_exactly, plain_tensors, without_data
 from relaxc.elastic.replica import Replica
+from relaxc.elastic.store import CurrentView
 from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.worker.attach_results import ScheduledPlan
@@ -42,8 +44,37 @@ from relaxc.worker.state.sharding import unwrap
 from relaxc.worker.state.state import CONTROL, Progress, State
 from relaxc.worker.state.tensor_entries import RESIDUAL_KINDS
 
-MESSAGE_BYTES = 1 << 24
-"""The largest size of a message. It limits the bytes that an aborted state transfer still sends."""
+MESSAGE_BYTES = 1 << 20
+"""The largest size of a message. Each message counts as progress, so it must take far less time than the timeout."""
+SECONDS_BETWEEN_LINES = 10.0
+"""The log shows the progress of a state transfer at most this often."""
+
+
+class TransferError(CollectiveError):
+    """A state transfer has ended early."""
+
+
+class TransferProgress:
+    """Counts the bytes of a state transfer. Tells the members of `current` and the log that they arrive."""
+
+    def __init__(self, current: CurrentView, donor: int) -> None:
+        self._current, self._donor = current, donor
+        self._received = self._size = 0
+        self._logged_at = time.monotonic()
+
+    def begin(self, size: int) -> None:
+        self._size = size
+        logger.info("receiving the state of the run from rank %d: %s", self._donor, format_bytes(size))
+
+    def add(self, size: int) -> None:
+        self._received += size
+        self._current.has_received = True
+        if time.monotonic() - self._logged_at > SECONDS_BETWEEN_LINES:
+            self._logged_at = time.monotonic()
+            logger.info("the state transfer has received %s", self)
+
+    def __str__(self) -> str:
+        return f"{format_bytes(self._received)} of {format_bytes(self._size)}" if self._size else "nothing"
 
 
 def align_shards(replica: Replica, training: TrainingObjects, progress: Progress, state: State) -> State:
@@ -140,18 +171,18 @@ def _send(state: Mapping[str, Any], rank: int, groups: ProcessGroups) -> int:
 
 
 def receive_state(
-    training: TrainingObjects, scheduled: ScheduledPlan, rank: int, groups: ProcessGroups
+    training: TrainingObjects, scheduled: ScheduledPlan, rank: int, groups: ProcessGroups, current: CurrentView
 ) -> tuple[State, dict[str, Any]]:
     """Take over the state of worker `rank`.
 
     Return the plan's part of the state, and the sender's newest settings with the `iterations` that it has made since.
-    Raises CollectiveError if the view ends first, or the state arrives damaged. This worker's state is then unchanged.
+    Raises TransferError if the view ends first, or the state arrives damaged. This worker's state is then unchanged.
     """
-    started = time.monotonic()
+    started, progress = time.monotonic(), TransferProgress(current, rank)
     parameters = scheduled.parameters
-    send_object(checksums(_frozen(training.model, parameters)).tolist(), rank, groups)
-    with received_from(rank):
-        state, latest = _receive(rank, groups)
+    with _naming_the_transfer(progress), received_from(rank):
+        send_object(checksums(_frozen(training.model, parameters)).tolist(), rank, groups)
+        state, latest = _receive(rank, groups, progress)
         targets = _frozen(training.model, parameters) + [p.data for p in parameters.local]
         pairs = [(t, v) for t, v in zip(targets, state["frozen"] + state["trained"], strict=True) if v is not None]
         if any((t.shape, t.dtype) != (v.shape, v.dtype) for t, v in pairs):
@@ -167,16 +198,26 @@ def receive_state(
     return plan_state, latest
 
 
-def _receive(rank: int, groups: ProcessGroups) -> tuple[dict[str, Any], dict[str, Any]]:
+@contextmanager
+def _naming_the_transfer(progress: TransferProgress) -> Iterator[None]:
+    try:
+        yield
+    except CollectiveError as error:
+        raise TransferError(f"it has received {progress}: {error}") from error
+
+
+def _receive(rank: int, groups: ProcessGroups, progress: TransferProgress) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the state that `_send` sends, and the values that the sender has changed meanwhile."""
     leaves, structure = tree_flatten(receive_object(rank, groups))
     announced = {n: leaf for n, leaf in enumerate(leaves) if isinstance(leaf, torch.Tensor) and leaf.is_meta}
-    refuse_size(sum(leaf.numel() * leaf.element_size() for leaf in announced.values()), rank)
-    checksum = 0
+    refuse_size(size := sum(leaf.numel() * leaf.element_size() for leaf in announced.values()), rank)
     for index, leaf in announced.items():
         leaves[index] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
-        for message in _messages(leaves[index]):
-            checksum = crc32(receive(message, rank, groups).numpy().data, checksum)
+    progress.begin(size)
+    checksum = 0
+    for message in receive_each((part for index in announced for part in _messages(leaves[index])), rank, groups):
+        checksum = crc32(message.numpy().data, checksum)
+        progress.add(message.nbytes)
     expected, latest = receive_object(rank, groups)
     if checksum != expected:
         logger.warning("the state that rank %d has received from rank %d is damaged", groups.rank, rank)

@@ -262,6 +262,10 @@ class CurrentView:
         """How many iterations of the run this worker has begun. 0 until its first iteration in this view."""
         self.abort_connections: Callable[[], None] | None = None
         """Set while a plan has connections to the members. Any thread may call the function."""
+        self.timeout: float | None = None
+        """The `timeout` of attach in seconds, if it replaces the membership's timeout for waits in this view."""
+        self.has_received = False
+        """Whether this worker has received bytes of a state transfer since it last told the members so."""
         self.state_sender: threading.Thread | None = None
         """The thread that sends this worker's state to new members, if this worker is the donor."""
 

@@ -16,6 +16,7 @@ from relaxc.comm.failure_detector import (
 from relaxc.elastic.agreement import Agreement
 from relaxc.elastic.old_views import OldViews
 from relaxc.elastic.protocol import (
+    Receiving,
     Record,
     Tally,
     View,
@@ -28,6 +29,8 @@ CHECKS_PER_VIEW_READ = 10
 """After this many reads of the log, the published view is read too, and rank 0 writes the iteration."""
 SPEEDUP_WHILE_WAITING = 5
 """The log is read this many times as often while the training thread waits."""
+REPORTS_PER_TIMEOUT = 5
+"""How often within the timeout a worker tells the members that its state transfer makes progress."""
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a thread before the process ends."""
 
@@ -41,7 +44,8 @@ class Watcher:
     """Keeps the `CurrentView` in `watched` up to date. On shard 0 of a member it also runs the `agreement`.
 
     It starts two threads. The first reads the log, appends this process's records, and connects again when the store
-    was lost. The second asks the liveness sockets, because a question to a silent socket blocks.
+    was lost. The second asks the liveness sockets, because a question to a silent socket blocks. It also ends the view
+    if a wait for the members times out, which must work without the store.
     """
 
     def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
@@ -61,6 +65,9 @@ class Watcher:
         self._checks = 0
         self._malformed = 0
         self._restored_at: float | None = None
+        self._receiving_seen = (0, 0)
+        """The number of a view, and the `Receiving` records that its log had when it was last read."""
+        self._reported_receiving_at = -inf
         self._is_lost = self._is_stopped = False
         self._to_ask: dict[Process, float] = {}
         self.poller = Poller("relaxc membership", self._poll, ends_with=Exception)  # `Membership` raises it
@@ -80,7 +87,12 @@ class Watcher:
     def _due(self) -> list[Process]:
         return [process for process, since in self._to_ask.items() if self._tracker[process].asked < since]
 
+    def _timeout_of(self, current: CurrentView) -> float:
+        return current.timeout or self._timeout
+
     def _ask(self) -> float:
+        if (watched := self.watched) is not None and watched[1].longest_wait() > self._timeout_of(watched[0]):
+            watched[0].abort()
         if due := self._due():
             were_known = all(self._tracker[process].answer for process in due)
             self._tracker.ask(due, 0)
@@ -117,6 +129,7 @@ class Watcher:
         records: list[Record] = []
         if watched is not None:
             self._update(*watched, tally)
+            records += self._follow_transfers(*watched, tally)
             # The agreement judges the liveness sockets itself. Other verdicts are about failed exchanges or shards.
             verdicts = watched[1].take_verdicts()
             records += [verdict for verdict in verdicts if verdict.reason != ENDED and not watched[0].is_aborted]
@@ -173,6 +186,19 @@ class Watcher:
             self._log_text = text
             self._malformed = malformed
         return self.tally
+
+    def _follow_transfers(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> list[Record]:
+        """Note the progress of any member's state transfer. Return the record of this worker's own, if it is due."""
+        if tally.view != current.view:
+            return []
+        now, seen = time.monotonic(), (current.view.number, tally.receiving)
+        if tally.receiving and seen != self._receiving_seen:
+            self._receiving_seen, detector.transfer_seen_at = seen, now
+        is_due = now - self._reported_receiving_at > self._timeout_of(current) / REPORTS_PER_TIMEOUT
+        if not (current.has_received and is_due):
+            return []
+        current.has_received, self._reported_receiving_at = False, now
+        return [Receiving(current.view.members[detector.rank].id)]
 
     def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
         """Tell the training thread whether its view has ended, and abort the connections if a member is missing."""

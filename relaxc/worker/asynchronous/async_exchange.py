@@ -339,7 +339,7 @@ class AsyncExchange:
         schedules = [self._peer_schedules[transfer] for transfer in self.transfers]
         lost = matchmaker.detector.lost
         ranks = [rank for rank in ranks if any(s.has_to_ask(rank, work.number, lost) for s in schedules)]
-        return Wait("an asynchronous exchange", ranks, work.requested_at)
+        return Wait("an asynchronous exchange", ranks, work.requested_at, times_out=False)
 
     # --- the end of a round
 
@@ -448,7 +448,7 @@ class AsyncExchange:
             if work.status is Status.WAITING_FOR_PEERS and now - checked_at > BARRIER_CHECK_INTERVAL:
                 checked_at = now
                 self.matchmaker.add_callback(check_barrier)
-            if now - started > self.matchmaker.timeout:
+            if self.matchmaker.detector.seconds_since(started) > self.matchmaker.timeout:
                 message = (
                     f"rank {self._rank}: asynchronous exchange {work.number} (block {self.block}) reached its "
                     f"staleness limit and timed out waiting for rank {', '.join(map(str, peers))}"

@@ -41,13 +41,14 @@ class Barrier:
         key = f"members/{self.reached}"
         self._store.append(f"barrier/{self.reached}", f"{detector.rank} ")
         with detector.waiting() as wait:
+            wait.times_out = False  # The barrier has its own rule, and waits for any worker that trains.
             while not self._store.check([key]):
                 arrived = self._arrived(self.reached)
                 wait.ranks = [rank for rank in wait.ranks if rank not in detector.lost and rank not in arrived]
                 if not wait.ranks:
                     break
                 on_wait()
-                if time.monotonic() - wait.since > self._timeout:
+                if detector.seconds_since(wait.since) > self._timeout:
                     self._refuse_idle(wait.ranks)
                 time.sleep(POLL_INTERVAL)
         # The first worker to leave fixes the members, since workers read a verdict at slightly different times.

@@ -128,14 +128,12 @@ def join_run(job, log, min_workers, **options):
 
 
 def _follow_limits(membership, log):
-    applied, timeout = None, NEVER
+    applied = None
     while True:
         if (limits := log.told("limits")) != applied:
             membership.limits.silent = membership.replica._silent = limits["silent"]
             membership.limits.timeout = membership.watcher._timeout = limits["timeout"]
             membership.watcher.store._call_timeout = limits["store_call"]
-            if timeout != (timeout := limits["timeout"]):
-                set_collective_timeout(timeout)
             log("limits", **(applied := limits))
         time.sleep(0.1)
 

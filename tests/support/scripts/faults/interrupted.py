@@ -71,17 +71,17 @@ def send_once(what, armed):
 
 
 def stop_in_large_message(log):
-    """As a new member, stop when the first large message of the state begins. It exceeds the sockets' buffers."""
+    """As a new member, stop when the large messages of the state begin. Together they exceed the sockets' buffers."""
     from relaxc.elastic import state_transfer_messages
 
-    def receive(tensor, rank, groups):
-        if tensor.nbytes == state_transfer_messages.MESSAGE_BYTES:
-            _message = groups.control.recv([tensor], rank, collectives.BYTES_TAG)
-            log("fault")
-            signal.raise_signal(signal.SIGSTOP)
-        return collectives.receive(tensor, rank, groups)
+    def receive_each(tensors, rank, groups):
+        for tensor in collectives.receive_each(tensors, rank, groups):
+            if tensor.nbytes == state_transfer_messages.MESSAGE_BYTES:
+                log("fault")
+                signal.raise_signal(signal.SIGSTOP)
+            yield tensor
 
-    state_transfer_messages.receive = receive
+    state_transfer_messages.receive_each = receive_each
 
 
 def set_up_process(job):
