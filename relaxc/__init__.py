@@ -22,11 +22,13 @@ if TYPE_CHECKING:
     from relaxc.elastic.sampler import ElasticBatchSampler
     from relaxc.integrations.ddp.wrapper import DistributedDataParallel
     from relaxc.integrations.explicit.exchange import Exchange, comm_hook
+    from relaxc.integrations.trainer.callback import ElasticCallback
 
 __all__ = [
     "AttachedPlan",
     "DistributedDataParallel",
     "ElasticBatchSampler",
+    "ElasticCallback",
     "Exchange",
     "Membership",
     "Plan",
@@ -44,6 +46,7 @@ _MODULES = {
     "Exchange": "integrations.explicit.exchange",
     "comm_hook": "integrations.explicit.exchange",
     "ElasticBatchSampler": "elastic.sampler",
+    "ElasticCallback": "integrations.trainer.callback",
     "Membership": "elastic.membership",
     "Plan": "attach.plan",
     "AttachedPlan": "attach.attached_plan",

@@ -46,7 +46,7 @@ from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStor
 from relaxc.elastic.verdicts import Limits, Timers
 from relaxc.elastic.watcher import EXIT_TIMEOUT, Watcher, poll_interval
 from relaxc.errors import ExchangeError
-from relaxc.worker.setup.signature import Signature, hash_of
+from relaxc.worker.setup.signature import hash_of
 
 INTERVAL = 0.1
 """Seconds between two checks whether the process has to end."""
@@ -158,7 +158,7 @@ class Membership:
         min_workers: int = 1,
         silent: float = SILENT,
         timeout: timedelta | float | None = None,
-        backend: str = "gloo",
+        backend: str | None = "gloo",
         replica: Replica | None = None,
     ) -> None:
         """`open_store` connects to the keys of this run. The other arguments are the arguments of `membership`."""
@@ -171,7 +171,7 @@ class Membership:
         self.backend = backend
         self.limits = Limits(silent, self.timeout.total_seconds())
         self.replica = replica or Replica()
-        self.signature: Signature = {}
+        self.signature: dict[str, str | list[str]] = {}
         """The values that must be equal on all members. They are compared when this process first joins."""
         self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
         self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
@@ -331,7 +331,7 @@ class Membership:
             1
             >>> membership.close()
         """
-        if dist.is_initialized() and not self.current.view.number and not self.replica.is_sharded:
+        if dist.is_initialized() and not self.current.view.number and self._has_default_group:
             raise ExchangeError(
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
@@ -345,7 +345,7 @@ class Membership:
             terminate()
         self._raise_error_of_watcher()
         self._end.catch_sigterm()
-        if not self.replica.is_sharded:
+        if self._has_default_group:
             _close_default_group()
         view = self.replica.on_first_shard(lambda: self._agree(iteration), View)
         self._wait(lambda: self._has_store)
@@ -375,6 +375,11 @@ class Membership:
         if start is not None:
             self._try_store(lambda store: store.set(key, start))
         return view
+
+    @property
+    def _has_default_group(self) -> bool:
+        """Whether the default process group connects the members. For a sharded replica, it connects the shards."""
+        return self.backend is not None and not self.replica.is_sharded
 
     @property
     def _has_store(self) -> bool:
@@ -412,7 +417,7 @@ class Membership:
         latency = self.watcher.store.latency
         of_shard = ViewStore(current, f"shard/{self.replica.shard}", seconds)
         self.rendezvous = Rendezvous(of_shard, self.rank, self.workers, latency if latency < inf else None)
-        if self.replica.is_sharded:  # the default group is the replica's
+        if self.backend is None or not self._has_default_group:
             return
         # torch names process groups by their number, and also counts the groups that could not connect.
         reset_group_names()
@@ -496,7 +501,7 @@ class Membership:
         self._leave_now(reason)
         self._stop_threads()
         self.replica.close()
-        if not self.replica.is_sharded and self.current.view.number:
+        if self._has_default_group and self.current.view.number:
             _close_default_group().join(EXIT_TIMEOUT)
 
 
@@ -523,7 +528,7 @@ def membership(
     silent: float = SILENT,
     timeout: timedelta | float | None = None,
     run: str = "",
-    backend: str = "gloo",
+    backend: str | None = "gloo",
     sharded: bool = False,
 ) -> Membership:
     """Set up elastic training, in which workers may fail and join. Call it instead of `init_process_group`.
@@ -542,6 +547,7 @@ def membership(
             in its own code. Default: 5 minutes.
         run: The name of the run, if several consecutive or concurrent runs share the store.
         backend: The backend of the default process group, as for `init_process_group`. The plan always uses Gloo.
+            With None, the membership leaves the default process group alone.
         sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun job. The call
             then creates the default process group from these processes, and this group persists across membership
             changes.

@@ -4,6 +4,7 @@
     fsdp/        FSDP2
     hsdp/        the option --shards, which turns the flat mesh of FSDP2 into an HSDP mesh
     deepspeed/   ZeRO
+    trainer/     `relaxc.ElasticCallback`, for the Trainer of transformers
     explicit/    `relaxc.Exchange` and `relaxc.comm_hook`, for a script with its own collectives
     run/         the code that `relaxc run` and `relaxc predict` start within a script
 

@@ -6,7 +6,8 @@ An example may use these names without defining them:
 - `dataset`, `batches` of pairs `(x, y)`, `loss_fn`, and `train_step()`, which trains one iteration;
 - `plan`, and a compiled plan in the folder "plan";
 - `relaxed`, the attached plan, unless the example attaches a plan, wraps the model or makes a membership itself;
-- `membership` and the `address` of its store. An example that names a membership runs on one worker, and every other
+- a `trainer` of transformers, for two steps;
+- `membership` and the `address` of its store. An example that names a membership or a trainer runs on one worker, and every other
   example runs on two workers, in a temporary folder.
 """
 
@@ -40,7 +41,9 @@ def public_functions() -> Iterator[tuple[str, Any]]:
                 yield name, value
             bases = [base for base in reversed(value.__mro__) if base.__module__.startswith("relaxc")]
             for member, function in (item for base in bases for item in vars(base).items()):
-                is_own = not member.startswith("_") and f"{name}.{member}" not in DOCUMENTED_BY_TORCH
+                is_own = (
+                    not member.startswith("_") and f"{name}.{member}" not in DOCUMENTED_BY_TORCH | CALLED_BY_TRAINER
+                )
                 if is_own and (inspect.isfunction(function) or isinstance(function, property)):
                     yield f"{name}.{member}", function
 
@@ -54,6 +57,7 @@ DOCUMENTED_BY_TORCH = {
         "join_process_group", "register_comm_hook",
     )
 }  # fmt: skip
+CALLED_BY_TRAINER = {f"ElasticCallback.on_{event}" for event in ("train_begin", "optimizer_step", "train_end")}
 PUBLIC = dict(public_functions())
 
 
@@ -108,16 +112,24 @@ def training_names() -> dict[str, Any]:
     }  # fmt: skip
 
 
+def is_elastic(example: str) -> bool:
+    return "membership" in example or "trainer." in example
+
+
 def run_example(_rank: int, _workers: int, name: str, example: str, folder: str) -> str:
     """Run an example on a worker, and return the report of its failures."""
     import torch.distributed as dist
 
     names, report = training_names(), []
-    if "membership" in example:
+    if is_elastic(example):
         dist.destroy_process_group()
         store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         names["address"] = f"127.0.0.1:{store.port}"
-    if not re.search(r"\.attach\(|relaxc\.(DistributedDataParallel|membership)\(", example):
+    if "trainer." in example:
+        from trainers import make_trainer
+
+        names["trainer"] = make_trainer(Path(folder), max_steps=2)
+    elif not re.search(r"\.attach\(|relaxc\.(DistributedDataParallel|membership)\(", example):
         names["membership"] = relaxc.membership(names["address"]) if "address" in names else None
         names["relaxed"] = names["plan"].attach(names["model"], names["optimizer"], membership=names["membership"])
     test = doctest.DocTestParser().get_doctest(example, names, name, None, None)
@@ -130,10 +142,13 @@ def run_example(_rank: int, _workers: int, name: str, example: str, folder: str)
     return "".join(report)
 
 
-@pytest.mark.parametrize("name", PUBLIC)
+SLOW_EXAMPLES = {"ElasticCallback": pytest.mark.slow}
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=SLOW_EXAMPLES.get(name, ())) for name in PUBLIC])
 def test_the_example_of_a_docstring_runs(name: str, pool: Pool, tmp_path: Path) -> None:
     example = section(inspect.getdoc(PUBLIC[name]) or "", "Example")
     if '"plan"' in example:
         assert status(["compile", "four_bits", "-o", str(tmp_path / "plan")]) == 0
-    for report in pool.run(run_example, 1 if "membership" in example else 2, name, example, str(tmp_path)):
+    for report in pool.run(run_example, 1 if is_elastic(example) else 2, name, example, str(tmp_path)):
         assert not report, report

@@ -1,0 +1,283 @@
+"""`relaxc.ElasticCallback`: lets a Trainer go on when hosts fail, join, or differ in speed.
+
+Each host runs the same script for one process, and loads all batches. The callback collects the micro-batches of a
+step, and then computes only this host's share of them (steps.py). Two things can disturb a step:
+
+    a host is lost during the step     The step is aborted. Each host repeats it before Trainer counts it.
+    this host has joined, or was away  It has got the state of the run. Its epoch restarts at the run's position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+from transformers import TrainerCallback
+
+from relaxc import api
+from relaxc.attach.loop_hooks import attach_to_model
+from relaxc.attach.plan import Plan
+from relaxc.attach.scaler_hooks import MethodWrapper
+from relaxc.attach.start import log_attach, start_worker
+from relaxc.base.run_environment import note_attached
+from relaxc.comm.failure import reason_of
+from relaxc.comm.failure_detector import SILENT
+from relaxc.elastic.membership import Membership, membership
+from relaxc.integrations.trainer import internals
+from relaxc.integrations.trainer.refusals import refuse_unsupported
+from relaxc.integrations.trainer.steps import MicroBatch, SharedSteps
+from relaxc.model.trace.graph import Sample
+from relaxc.model.trace.tracer import trace_model
+from relaxc.worker.setup.argument_checks import training_objects
+from relaxc.worker.worker import Worker
+
+EQUAL_ON_ALL_HOSTS = (
+    "per_device_train_batch_size", "gradient_accumulation_steps", "seed", "data_seed", "max_steps", "num_train_epochs",
+    "max_grad_norm", "lr_scheduler_type", "warmup_steps",
+)  # fmt: skip
+"""The training arguments that a host must share with the run. They select its batches, and shape its updates."""
+
+
+class ElasticCallback(TrainerCallback):  # type: ignore[misc]
+    """Elastic training for the Trainer of transformers and its subclasses: hosts may fail, join, and differ in speed.
+
+    Start the same script on each host, with one process, the same arguments and the same data. The hosts need no shared
+    disk. They split the `gradient_accumulation_steps` micro-batches of each step, so a step has the script's batch,
+    whatever their number. If the spec only averages gradients, a faster host takes more micro-batches.
+
+    Each host logs, evaluates and saves. Its logged training loss covers its own micro-batches.
+
+    Args:
+        trainer: The trainer to which this callback is added.
+        address: `host:port` of `relaxc store`.
+        spec: The name of a spec of the library, its text or file, or a `Plan`.
+        min_workers: The run starts with this many hosts, and pauses while it has fewer.
+        silent: The seconds after which a host that doesn't respond is evicted.
+        timeout: The timeout in seconds for any other wait. Default: 5 minutes.
+        run: The name of the run, if several runs use the store.
+        **attach_arguments: Further arguments of `Plan.attach`, such as `offload` or `check_every`.
+
+    Raises:
+        ModelError: RX0498 for an unsupported version of transformers. `train()` raises RX0497 before the first step
+            for an unsupported option, such as early stopping.
+        ExchangeError: (RX06) In `train()`, as for `relaxc.membership`.
+
+    Example:
+        >>> trainer.add_callback(relaxc.ElasticCallback(trainer, address, "four_bits"))  # address is "host0:29500"
+        >>> trainer.train().global_step
+        {...}
+        2
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        address: str,
+        spec: str | Plan = "four_bits",
+        *,
+        min_workers: int = 1,
+        silent: float = SILENT,
+        timeout: timedelta | float | None = None,
+        run: str = "",
+        **attach_arguments: Any,
+    ) -> None:
+        internals.require_methods(trainer)
+        plan = spec if isinstance(spec, Plan) else api.compile(spec)
+
+        def start() -> _ElasticRun:
+            refuse_unsupported(trainer)
+            member = membership(address, min_workers=min_workers, silent=silent, timeout=timeout, run=run, backend=None)
+            return _ElasticRun(trainer, plan, member, attach_arguments)
+
+        self._start = start
+        self._run: _ElasticRun | None = None
+
+    def on_train_begin(self, *_: Any, **_objects: Any) -> None:
+        """Connect to the store. This host joins the run at its first step."""
+        self._run = self._start()
+
+    def on_optimizer_step(self, *_: Any, **_objects: Any) -> None:
+        """Repeat the step if it was aborted."""
+        assert self._run is not None
+        self._run.repeat_aborted_step()
+
+    def on_train_end(self, *_: Any, **_objects: Any) -> None:
+        """Leave the run, once no other host needs this one."""
+        assert self._run is not None
+        self._run.end()
+        self._run = None
+
+
+@dataclass
+class _Position:
+    """The epoch of the run's next step, and the step with which this epoch has begun. A host that joins receives it."""
+
+    epoch: int = 0
+    first_step: int = 0
+
+    def state_dict(self) -> dict[str, int]:
+        return asdict(self)
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        self.epoch, self.first_step = int(state["epoch"]), int(state["first_step"])
+
+
+class _OutOfStep(BaseException):
+    """The run is at another step than this host's Trainer. It is no Exception, since a script may catch those."""
+
+
+class _ElasticRun:
+    """Follows one call of `Trainer.train`."""
+
+    def __init__(self, trainer: Any, plan: Plan, member: Membership, attach_arguments: Mapping[str, Any]) -> None:
+        self._trainer, self._plan, self._membership, self._attach_arguments = trainer, plan, member, attach_arguments
+        self._worker: Worker | None = None
+        self._steps: SharedSteps | None = None
+        self._batches: list[MicroBatch] = []
+        """The micro-batches of the current step."""
+        self._of_run = _Position()
+        self._own: _Position | None = None
+        """The epoch that this host's Trainer runs. It is ahead of `_of_run` if a step spans two epochs."""
+        self._begins_epoch = False
+        self._undo = ExitStack()
+        for wrapper in (
+            internals.wrap_epochs(trainer, self._run_epochs),
+            MethodWrapper(trainer, "get_batch_samples", self._get_batch_samples),
+            MethodWrapper(trainer, "training_step", self._training_step),
+        ):
+            self._undo.callback(wrapper.remove)
+
+    def end(self) -> None:
+        with self._undo:
+            if self._worker is None:
+                self._membership.close()
+            else:
+                self._worker.detach()
+
+    # --- epochs
+
+    def _run_epochs(self, run_epoch: internals.RunEpoch, epoch: int, skipped: int) -> None:
+        """Train until the run has finished `epoch`. After a resume, Trainer would skip `skipped` batches of it."""
+        state, per_step = self._trainer.state, self._trainer.args.gradient_accumulation_steps
+        own = self._own = self._own or _Position(epoch, state.global_step - skipped // per_step)
+        with self._leaving_after_error():
+            while own.epoch <= epoch and not self._trainer.control.should_training_stop:
+                try:
+                    self._begins_epoch = True
+                    run_epoch(own.epoch, (state.global_step - own.first_step) * per_step)
+                    own.epoch, own.first_step = own.epoch + 1, state.global_step
+                except _OutOfStep:
+                    self._go_to_run(own)
+
+    def _go_to_run(self, own: _Position) -> None:
+        assert self._worker is not None
+        internals.jump_to(self._trainer, self._worker.progress.iterations)
+        own.load_state_dict(self._of_run.state_dict())
+        self._batches = []
+        if self._trainer.state.global_step >= self._trainer.state.max_steps:
+            self._trainer.control.should_training_stop = True
+
+    @contextmanager
+    def _leaving_after_error(self) -> Iterator[None]:
+        """Leave the run if the block fails. The other hosts must not wait for a script that catches the error."""
+        try:
+            yield
+        except BaseException as error:
+            with self._undo:
+                reason = reason_of(error) if isinstance(error, Exception) else type(error).__name__
+                self._membership.close(f"it has ended with {reason}")
+                if self._worker is not None:
+                    self._worker.close()
+            raise
+
+    def _get_batch_samples(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Load the batches of a step. A sampler may shuffle with torch's global generator, which dropout advances."""
+        assert self._own is not None
+        begins_epoch, self._begins_epoch = self._begins_epoch, False
+        with _seeded(self._trainer.args.seed + self._own.epoch) if begins_epoch else nullcontext():
+            return original(*arguments, **keywords)
+
+    # --- steps
+
+    def _training_step(
+        self, original: Callable[..., torch.Tensor], model: Any, inputs: Any, *arguments: Any, **keywords: Any
+    ) -> torch.Tensor:
+        """Collect a micro-batch. After the last one of a step, compute this host's share."""
+        assert self._own is not None
+        trainer = self._trainer
+        is_in_step = self._worker is None or self._worker.progress.iterations == trainer.state.global_step
+        if not self._batches and is_in_step:
+            self._of_run.load_state_dict(self._own.state_dict())
+        divisor = internals.micro_batches_of_step(trainer)
+        self._batches.append(MicroBatch(original, model, inputs, arguments, keywords, divisor))
+        if not trainer.accelerator.sync_gradients:
+            return torch.zeros((), device=trainer.args.device)
+        return self._compute_share()
+
+    def _compute_share(self) -> torch.Tensor:
+        if self._worker is None or self._steps is None:
+            self._worker = self._join()
+            self._steps = SharedSteps(self._trainer, self._worker, attach_to_model(self._worker))
+        self._worker.begin_iteration()
+        if self._worker.progress.iterations != self._trainer.state.global_step:
+            raise _OutOfStep
+        return self._steps.compute(self._batches)
+
+    def repeat_aborted_step(self) -> None:
+        """Called after the optimizer's step, and before Trainer steps the scheduler and counts the step."""
+        assert self._worker is not None
+        trainer = self._trainer
+        while self._worker.progress.iterations == trainer.state.global_step:
+            trainer.model.zero_grad()
+            self._compute_share()
+            internals.clip_gradients(trainer)
+            trainer.callback_handler.on_pre_optimizer_step(trainer.args, trainer.state, trainer.control)
+            trainer.optimizer.step()
+        self._batches = []
+
+    def _join(self) -> Worker:
+        """Join the run, and receive its state."""
+        trainer, member = self._trainer, self._membership
+        shared = [trainer.lr_scheduler, self._of_run]
+        training = training_objects(trainer.model, trainer.optimizer, trainer.accelerator.scaler, shared)
+        member.iteration = trainer.state.global_step
+        member.signature = {"training argument": _settings(trainer)}
+        arguments = {"sample": trace_model(trainer.model, self._call_of_model), **self._attach_arguments}
+        worker = start_worker(self._plan, training, membership=member, **arguments)
+        note_attached(self._plan.folder)
+        log_attach(worker)
+        return worker
+
+    def _call_of_model(self) -> Sample:
+        """Run the first micro-batch until it calls the model. Only the process of a trace may do this."""
+
+        def stop(_model: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            raise _ModelCalled(Sample(args, kwargs))
+
+        try:
+            with self._trainer.model.register_forward_pre_hook(stop, with_kwargs=True, prepend=True):
+                self._batches[0].run(self._trainer)
+        except _ModelCalled as called:
+            return Sample(*called.args[0])
+        raise LookupError("the training step doesn't call the model")
+
+
+class _ModelCalled(BaseException):
+    """Stops a training step at the model's forward pass, and holds the arguments of this pass."""
+
+
+def _settings(trainer: Any) -> list[str]:
+    lines = [f"{name} = {getattr(trainer.args, name, None)}" for name in EQUAL_ON_ALL_HOSTS]
+    return [*lines, f"{trainer.state.max_steps} steps in {trainer.state.num_train_epochs} epochs"]
+
+
+@contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    """Seed torch's generator for the CPU within the block."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)
+        yield

@@ -1,0 +1,54 @@
+"""Refuses the options of Trainer that elastic training can't serve."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers import EarlyStoppingCallback
+
+from relaxc.errors import ModelError
+from relaxc.integrations.trainer import internals
+
+ONE_GPU = "start one process for each GPU, each with `python` and its own CUDA_VISIBLE_DEVICES"
+LACKS_EVALUATIONS = "a host that joins lacks the earlier evaluations"
+
+
+def refuse_unsupported(trainer: Any) -> None:
+    """Raise ModelError (RX0497) for the first option of the trainer that elastic training can't serve."""
+    for problem, remedy in chain(_of_the_launch(trainer), _of_the_training(trainer)):
+        raise ModelError("RX0497", f"ElasticCallback doesn't support {problem}", remedy)
+
+
+def _of_the_launch(trainer: Any) -> Iterator[tuple[str, str]]:
+    args = trainer.args
+    if args.world_size > 1:
+        yield f"a launcher that starts {args.world_size} processes of one Trainer", ONE_GPU
+    if args.n_gpu > 1:
+        yield f"a process that trains on {args.n_gpu} GPUs", ONE_GPU
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        yield "DeepSpeed or FSDP", "remove `deepspeed` and `fsdp` from the arguments"
+
+
+def _of_the_training(trainer: Any) -> Iterator[tuple[str, str]]:
+    args = trainer.args
+    if any(isinstance(callback, EarlyStoppingCallback) for callback in trainer.callback_handler.callbacks):
+        yield f"EarlyStoppingCallback, since {LACKS_EVALUATIONS}", "remove it, and set `max_steps`"
+    if args.load_best_model_at_end:
+        yield f"load_best_model_at_end, since {LACKS_EVALUATIONS}", "load the best checkpoint after the training"
+    if isinstance(trainer.lr_scheduler, ReduceLROnPlateau) or type(trainer.lr_scheduler).__name__ == "GreedyLR":
+        yield "a scheduler that follows a metric, which may differ between hosts", "use a scheduler such as cosine"
+    if args.auto_find_batch_size:
+        yield "auto_find_batch_size, since all hosts need the same batches", "set per_device_train_batch_size"
+    if args.ignore_data_skip:
+        yield "ignore_data_skip, since all hosts need the same batches", "remove this argument"
+    if any(word in str(args.optim).lower() for word in ("lomo", "layerwise")):
+        yield "an optimizer that steps during the backward pass", "choose another `optim`"
+    if trainer.state.is_hyper_param_search:
+        yield "hyperparameter_search()", "call train()"
+    if hasattr(args, "steps_per_generation"):
+        yield "a trainer that generates its batches, such as GRPOTrainer", "use a trainer with a fixed dataset"
+    if internals.has_own_loop(trainer):
+        yield f"{type(trainer).__name__}, which has its own loop", "override only methods such as compute_loss"

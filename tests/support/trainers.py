@@ -1,0 +1,44 @@
+"""A tiny GPT-2 under the Trainer of transformers, with sequences of different lengths."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+SEQUENCES = 45
+"""With 2 sequences in a micro-batch and 4 micro-batches in a step, an epoch has 5 whole steps and a shorter one."""
+
+
+def sequences() -> list[dict[str, torch.Tensor]]:
+    """Return the training data. The numbers of labels differ, so a wrong weighting of micro-batches shows."""
+    tokens = torch.randint(16, (SEQUENCES, 8), generator=torch.Generator().manual_seed(0))
+    labels = tokens.masked_fill(torch.arange(8) > 2 + torch.arange(SEQUENCES)[:, None] % 6, -100)
+    return [{"input_ids": row, "labels": label} for row, label in zip(tokens, labels, strict=True)]
+
+
+class Stream(torch.utils.data.IterableDataset[Any]):
+    """Data without a length. Trainer adds the last micro-batches of an epoch to the first step of the next one."""
+
+    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
+        return iter(sequences())
+
+
+def tiny_gpt2() -> GPT2LMHeadModel:
+    torch.manual_seed(0)
+    without_dropout = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id"], 0)
+    return GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1, **without_dropout))
+
+
+def make_trainer(folder: Path, model: Any = None, data: Any = None, **changes: Any) -> Trainer:
+    """`changes` replace the default training arguments."""
+    arguments = {
+        "max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "learning_rate": 1e-2,
+        "adam_epsilon": 1e-4, "lr_scheduler_type": "cosine", "max_grad_norm": 0.5, "save_strategy": "no", "use_cpu": True,
+        "disable_tqdm": True, "logging_steps": 100,
+    }  # fmt: skip
+    options = TrainingArguments(str(folder), **arguments | changes)
+    return Trainer(model or tiny_gpt2(), options, train_dataset=data or sequences(), eval_dataset=sequences()[:4])
