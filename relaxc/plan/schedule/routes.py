@@ -243,11 +243,16 @@ class PeerSchedule:
         """Peers for encoding a message before the real peers are known."""
         return ALL_RANKS if self._topology is None else Peers((), (self.rank,), (1.0,))
 
-    def connected_peers(self, round: int) -> frozenset[int]:
-        """The ranks that must take part for this worker's exchange to complete: its peers, their peers, and so on."""
-        if self._topology is None:
+    def connected_peers(self, round: int, others: Sequence[PeerSchedule] = ()) -> frozenset[int]:
+        """The ranks that must take part for this worker's exchange to complete: its peers, their peers, and so on.
+
+        `others` are the schedules of exchanges that start together with this one. All these ranks get the same result.
+        """
+        topologies = frozenset(schedule._topology for schedule in (self, *others))  # noqa: SLF001
+        if None in topologies:
             return frozenset(range(self._workers))
-        return _connected_component(self._topology, self.round_of(round), self._workers, self.rank, self._seed)
+        round = max(schedule.round_of(round) for schedule in (self, *others))
+        return _connected_component(topologies, round, self._workers, self.rank, self._seed)
 
     def has_to_ask(self, rank: int, round: int, lost: Collection[int]) -> bool:
         """Whether this worker has to find out if `rank` is alive.
@@ -289,6 +294,9 @@ def _peers(topology: Topology, round: int, workers: int, rank: int, seed: int) -
 
 
 @lru_cache(maxsize=1024)
-def _connected_component(topology: Topology, round: int, workers: int, rank: int, seed: int) -> frozenset[int]:
-    arrows = [(r, peer) for r in range(workers) for peer, _ in weights(topology, workers, round, seed, r)]
+def _connected_component(
+    topologies: Collection[Topology], round: int, workers: int, rank: int, seed: int
+) -> frozenset[int]:
+    rows = ((r, weights(topology, workers, round, seed, r)) for topology in topologies for r in range(workers))
+    arrows = [(r, peer) for r, row in rows for peer, _ in row]
     return frozenset(reachable(rank, [*arrows, *((peer, r) for r, peer in arrows)]))

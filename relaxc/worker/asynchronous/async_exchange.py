@@ -248,7 +248,7 @@ class AsyncExchange:
         candidates = next((s.candidates for s in schedules if s.candidates is not None), None)
         if candidates is not None:
             return MatchRequest(self.name, work.number, on_match, candidates=candidates)
-        members = frozenset[int]().union(*(s.connected_peers(work.number) for s in schedules))
+        members = schedules[0].connected_peers(work.number, schedules[1:])
         return MatchRequest(self.name, work.number, on_match, members=tuple(sorted(members)))
 
     # --- called by the matchmaker's thread
