@@ -18,15 +18,12 @@ from relaxc.build import cache
 from relaxc.build.cache import on_stderr
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli import spec_commands
-from relaxc.comm.open_files import raise_soft_limit
+from relaxc.comm.open_files import STORE_CLIENTS, raise_soft_limit
 from relaxc.compiler import driver
 from relaxc.errors import UsageError
 
 STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
-
-STORE_CLIENTS = 4096
-"""The command may open this many more files. torchrun hosts the store, to which relaxc adds a connection per rank."""
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this host has trained with a plan\n"
@@ -65,7 +62,7 @@ def run(
         environment |= {SPEC: str(plan), SOURCE: (plan / PLAN_SPEC).read_text()}
     elif settings:
         raise UsageError("--set changes a param of a spec, so it needs --spec")
-    raise_soft_limit(STORE_CLIENTS)
+    raise_soft_limit(STORE_CLIENTS)  # The command may host the store, as torchrun does.
     with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
         marker = Path(folder, "nothing-attached")
         marker.touch()

@@ -6,6 +6,7 @@ import signal
 import sys
 
 from relaxc.cli import reachability
+from relaxc.comm.open_files import STORE_CLIENTS, raise_soft_limit
 from relaxc.errors import UsageError
 
 LOOPBACK = "127.0.0.1"
@@ -19,6 +20,7 @@ def store(port: int, bind: str | None = None) -> int:
     """
     from relaxc.elastic.store import serve
 
+    raise_soft_limit(STORE_CLIENTS)
     host = (bind or "").strip("[]") or LOOPBACK
     try:
         server = serve(port, reachability.listen(host, port))

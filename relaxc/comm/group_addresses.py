@@ -98,7 +98,7 @@ def connect(
         make_groups: Each function makes one Gloo group.
         gather: Returns the given value of each worker, by rank. It raises an exception if a worker doesn't come.
         store: The store in which a worker reports that it can't reach another worker.
-        shortage: The result of `make_room_for_groups`. If any worker has a shortage, no worker connects.
+        shortage: Why this worker can't open the sockets, or "". If any worker has a shortage, none connects.
         seconds: The connections must open within this time, or within Gloo's timeout.
 
     Raises:
@@ -207,9 +207,8 @@ def abort(group: dist.ProcessGroup) -> None:
 
 def _report_shortage(gather: Callable[[bytes], Sequence[bytes]], shortage: str) -> NoReturn:
     """Send `shortage` in place of this worker's addresses, and raise ExchangeError (RX0692)."""
-    own = msgspec.msgpack.encode(shortage)
-    rank = gather(own).index(own)
-    raise ExchangeError(TOO_FEW_FILES, f"rank {rank} {shortage}", RAISE_THE_LIMIT)
+    gather(msgspec.msgpack.encode(shortage))
+    raise ExchangeError(TOO_FEW_FILES, shortage, RAISE_THE_LIMIT)
 
 
 def _decode_addresses(values: Sequence[bytes], groups: int) -> list[Addresses]:
@@ -223,9 +222,9 @@ def _decode_addresses(values: Sequence[bytes], groups: int) -> list[Addresses]:
         answers = [msgspec.msgpack.decode(value, type=Addresses | str) for value in values]
     except msgspec.DecodeError as error:
         raise RuntimeError(f"a worker has a malformed address: {error}") from error
-    for rank, answer in enumerate(answers):
+    for answer in answers:
         if isinstance(answer, str):
-            raise WorkerLost(TOO_FEW_FILES, f"rank {rank} {answer}", RAISE_THE_LIMIT)
+            raise WorkerLost(TOO_FEW_FILES, answer, RAISE_THE_LIMIT)
     if any(len(addresses) != groups for addresses in answers):
         message = "the workers have different plans: they need different numbers of connections"
         raise ExchangeError("RX0601", message, "give every worker the same plan")

@@ -13,6 +13,8 @@ FILES_OF_A_GROUP = 4
 """The file descriptors of a Gloo group besides its connections, such as its listening socket."""
 SPARE_FILES = 16
 """This many file descriptors must remain for the files that relaxc and the script open for a moment."""
+STORE_CLIENTS = 4096
+"""The process that hosts a store may open this many more files, since relaxc adds connections for each rank."""
 TOO_FEW_FILES = "RX0692"
 RAISE_THE_LIMIT = (
     "raise the hard limit on each host: run `ulimit -n 65536` as root before the script, or start the container with "

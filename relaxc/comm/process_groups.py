@@ -380,6 +380,7 @@ def _connect_groups(
     """Return `count` Gloo groups with the timeout `limit`. `gather` and `seconds` are as for `connect`."""
     store, rank, workers, *_ = place
     shortage = make_room_for_groups(count, workers, len(detector.processes))
+    shortage = shortage and f"rank {detector.rank} {shortage}"  # `rank` may be a rank within a host.
     if isinstance(store, RecoverableStore):
         limit = max(limit, GLOO_TIMEOUT_IN_VIEWS)
     return connect([partial(_make_group, rank, workers, limit)] * count, gather, store, shortage, seconds)

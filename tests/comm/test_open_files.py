@@ -6,7 +6,7 @@ import resource
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -14,14 +14,17 @@ import loops
 import pytest
 from autotuning import SLOW_LINK, count, train
 from cases import one_in
-from families import FAMILIES
+from families import FAMILIES, join
 from pool import Pool
+from ports import free_port
 from pretended_hosts import on_host
 from simulated_link import simulated_link
+from waiting import until
 
 import relaxc
 from relaxc.comm import process_groups
 from relaxc.errors import ExchangeError
+from relaxc.worker.setup import attach_sequence
 
 
 @contextmanager
@@ -105,3 +108,57 @@ def test_a_plan_with_one_kind_of_exchange_has_one_group_besides_the_control_grou
 
 def test_with_host_slices_only_the_control_group_connects_all_ranks(pool: Pool) -> None:
     assert [sizes.count(4) for sizes in pool.run(group_sizes, 4, FAMILIES["compressed"], "aabb")] == [1] * 4
+
+
+def with_too_few_files_within_a_host(rank: int, _workers: int) -> str:
+    """Rank 3 is rank 1 of its host."""
+
+    def shortage(_groups: int, workers: int, _processes: int) -> str:
+        return "has too few" if (rank, workers) == (3, 2) else ""
+
+    with (
+        on_host("aabb", rank),
+        patch.object(process_groups, "make_room_for_groups", shortage),
+        pytest.raises(ExchangeError) as caught,
+    ):
+        train_briefly(rank, FAMILIES["compressed"])
+    return caught.value.message
+
+
+def test_the_error_names_the_rank_in_the_whole_run(pool: Pool) -> None:
+    assert all("rank 3 has too few" in message for message in pool.run(with_too_few_files_within_a_host, 4))
+
+
+def with_a_failure_before_the_channels(rank: int, _workers: int) -> str:
+    failing = patch.object(attach_sequence, "local_shard", side_effect=MemoryError("no memory"))
+    with failing if rank else nullcontext(), pytest.raises(ExchangeError) as caught:
+        train_briefly(rank, FAMILIES["compressed"])
+    return caught.value.message
+
+
+def test_a_failure_before_the_channels_connect_reaches_all_ranks(pool: Pool) -> None:
+    assert all("rank 1: MemoryError" in message for message in pool.run(with_a_failure_before_the_channels, 2))
+
+
+def joining_beyond_the_limit(rank: int, _workers: int, port: int, folder: Path) -> str:
+    """The files of both workers suffice only for a run of one."""
+    membership, model = join(rank, 1, port), loops.mlp()
+    optimizer, plan = loops.sgd(model), loops.plan(FAMILIES["exact"])
+    with patch.object(
+        process_groups, "make_room_for_groups", lambda _groups, workers, _: "has too few" * (workers > 1)
+    ):
+        if rank == 1:
+            until((folder / "began").exists)
+            with pytest.raises(ExchangeError) as caught:
+                plan.attach(model, optimizer, membership=membership)
+            (folder / "refused").touch()
+            return caught.value.code
+        relaxed = plan.attach(model, optimizer, membership=membership)
+        until(lambda: loops.step(model, optimizer, 0, 0) or (folder / "began").touch() or (folder / "refused").exists())
+        relaxed.detach()
+    return "finished"
+
+
+@pytest.mark.slow
+def test_a_worker_that_would_exceed_the_limit_ends_no_elastic_run(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(joining_beyond_the_limit, 2, free_port(), tmp_path) == ["finished", "RX0692"]

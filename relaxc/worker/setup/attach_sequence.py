@@ -208,7 +208,8 @@ def make_connection(
     host = None
     if hosts is not None:
         host = connect_host(checked, scheduled, options, groups, failures, sources)
-        confirm_success(groups)  # A process that has failed there would not arrive to connect the channels.
+    if not options.is_fault_tolerant:  # The channels of a view are connected already.
+        confirm_success(groups)  # A process that has failed so far would not arrive to connect the channels.
     if host is not None and isinstance(host.mean, IntraHostSlicedMean):
         # A process with an empty host slice has no peer on the other hosts, and its buckets have no messages.
         channels = Channels(native.Channel(None), native.Channel(None))
