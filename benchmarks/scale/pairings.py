@@ -16,6 +16,7 @@ RESULTS = Results.beside(__file__)
 SWARM, RING = "swarm", "relax weights { topology = ring, every = 4, delay = async }"
 STEPS = {SWARM: 160, "adpsgd": 40, RING: 40}
 WORKERS = (8, 64)
+NETWORK = "1Gbps, 10ms"
 STEP_SECONDS = 0.4
 """Each step sleeps this long, so that the two cores have time for the polls of 64 workers."""
 RATE, RATES_OF_DDP = 0.02, (0.02, 0.04, 0.08, 0.16, 0.32)
@@ -62,7 +63,7 @@ def run(spec: str, workers: int, steps: int) -> Row:
     plan = relaxc.compile(spec)
     task.images()
     with crowded():
-        row = on_workers(partial(train, plan, steps, Meter(workers)), workers)
+        row = on_workers(partial(train, plan, steps, Meter(workers)), workers, NETWORK)
     return row | {"losses_of_ddp": {rate: loss_of_ddp(workers, steps, rate) for rate in RATES_OF_DDP}}
 
 

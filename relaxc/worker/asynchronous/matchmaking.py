@@ -20,7 +20,7 @@ to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rou
 
 A poll reads only a few random neighbours, so its cost doesn't grow with the workers. Matching is fair: high ranks
 mostly claim, and low ranks are mostly claimed. If only two workers wait, a random sample rarely has the other one. So
-each poll also tries the rank in the key `waiter/EXCHANGE`, which the waiting workers take turns to write.
+each further poll first tries the rank in the key `waiter/EXCHANGE`, which the waiting workers take turns to write.
 """
 
 from __future__ import annotations
@@ -96,6 +96,7 @@ class Matchmaker:
         self._published_rounds: dict[str, int] = {}
         self._requested_by: dict[str, tuple[int, set[int]]] = {}
         """By exchange, a round and the ranks that had requested it when its key was last read."""
+        self._sampled_rounds: dict[str, int] = {}
         self._last_waiters: dict[str, str] = {}
         """By exchange, the last value that this worker has seen in the key `waiter`."""
         self._random = random.Random(self._rank)  # The script's own random numbers must not change.
@@ -291,14 +292,16 @@ class Matchmaker:
         return self._claim(request, own_key, waiting, self._sample(request, candidates)) if claim else None
 
     def _sample(self, request: MatchRequest, candidates: list[int]) -> list[int]:
-        """Return a few random candidates, followed by a candidate that has recently said that it waits."""
+        """Return a few random candidates. From a round's second poll on, a candidate that has waited comes first."""
         sample = self._random.sample(candidates, min(SAMPLED_CANDIDATES, len(candidates)))
-        if len(sample) == len(candidates):
+        is_first_poll = self._sampled_rounds.get(request.exchange) != request.round
+        self._sampled_rounds[request.exchange] = request.round
+        if is_first_poll or len(sample) == len(candidates):
             return sample
         # The key is overwritten only if it still has the rank that this worker has tried last, so each entry is read.
         key, tried = f"{self.generation}/waiter/{request.exchange}", self._last_waiters.get(request.exchange, "")
         waiter = self._last_waiters[request.exchange] = self.store.compare_set(key, tried, str(self._rank)).decode()
-        return [*sample, int(waiter)] if int(waiter) in set(candidates) - set(sample) else sample
+        return [int(waiter), *sample] if int(waiter) in set(candidates) - set(sample) else sample
 
     def _claim(self, request: MatchRequest, own_key: str, waiting: str, candidates: list[int]) -> Match | None:
         """Claim a waiting candidate of lower rank. Returns None if there is none, or if another worker was faster."""
