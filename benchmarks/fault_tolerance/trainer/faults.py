@@ -1,0 +1,121 @@
+"""Trains on three hosts while one is killed, a new one joins, and one freezes and thaws.
+
+Each spec also trains without faults. The rival is DDP, which torchrun restarts from a checkpoint on a shared disk.
+"""
+
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import pairwise
+from statistics import mean, median
+
+import torch
+
+import relaxc
+from benchmarks.fault_tolerance.trainer import script
+from benchmarks.fault_tolerance.trainer.cluster import Cluster, cluster
+from benchmarks.publish import ROOT
+from benchmarks.support.results import Results, Row
+from relaxc.build.runtime_library import load_runtime
+
+RESULTS = Results.beside(__file__)
+SPECS, RESTART = ("allreduce", "four_bits", "late_updates"), "torchrun"
+NETWORK, MICRO_BATCH_SECONDS = "200Mbps, 5ms", 0.1
+FAULTS = {"kill": 12, "join": 18, "freeze": 36, "thaw": 44}
+"""The step of host 1 after which each fault happens. Host 0 is killed, host 3 joins, and host 2 freezes."""
+LAST_CALL_SECONDS = 5
+"""The time for which torchrun waits for a third host. Its default is 30 s."""
+
+
+def train(plan: relaxc.Plan | None, min_workers: int = 2) -> None:
+    trainer = script.make_trainer(lambda _: MICRO_BATCH_SECONDS * (plan is not None))
+    if plan is not None:
+        trainer.add_callback(relaxc.ElasticCallback(trainer, os.environ["STORE"], plan, min_workers=min_workers))
+    trainer.train()
+
+
+def restart_with_torchrun(run: Cluster) -> None:
+    os.environ.update(TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", PYTHONPATH=str(ROOT))
+    options = (
+        f"--nnodes 2:3 --nproc-per-node 1 --max-restarts 9 --rdzv-id job --rdzv-backend c10d "
+        f"--rdzv-endpoint {run.store} --rdzv-conf is_host=0,last_call_timeout={LAST_CALL_SECONDS},keep_alive_interval=2 "
+        f"--local-addr {run.hosts.address(int(os.environ['HOST']))}"
+    )
+    program = ["-m", script.__name__, str(run.folder), str(MICRO_BATCH_SECONDS)]
+    os.execv(sys.executable, [sys.executable, "-m", "torch.distributed.run", *options.split(), *program])
+
+
+def cause_faults(run: Cluster, worker: Callable[[], None]) -> dict[str, float]:
+    """Cause the faults, and return the time of each. A fault waits until the hosts have got over the previous one."""
+    actions = {
+        "kill": (partial(run.signal, 0, signal.SIGKILL), 0),
+        "join": (partial(run.start, 3, worker), 1),
+        "freeze": (partial(run.signal, 2, signal.SIGSTOP), 3),
+        "thaw": (partial(run.signal, 2, signal.SIGCONT), 1),
+    }
+    times = {}
+    for name, (act, host) in actions.items():
+        run.until(lambda host=host, name=name: run.step(host) >= FAULTS[name])
+        times[name] = time.monotonic()
+        act()
+    return times
+
+
+def final_event(run: Cluster, host: int) -> Row:
+    run.until(lambda: run.events(host, "loss"))
+    return run.events(host, "loss")[0]
+
+
+def one_host() -> Row:
+    """Return the held-out loss and the weights of plain Trainer."""
+    with cluster(1, NETWORK) as run:
+        run.start(0, partial(train, None))
+        return final_event(run, 0)
+
+
+def distance_from(reference: Row, final: Row) -> float:
+    weights, expected = torch.tensor(final["weights"]), torch.tensor(reference["weights"])
+    return float(f"{(weights - expected).norm() / expected.norm():.2g}")
+
+
+def curve(run: Cluster) -> Row:
+    """Return the time, the number of hosts and the mean loss of each step that host 1 has made."""
+    events = [event for host in range(4) for event in run.events(host, "step")]
+    of_steps = [(own, [e for e in events if e["step"] == own["step"]]) for own in run.events(1, "step")]
+    return {
+        "seconds": [round(own["time"] - of_steps[0][0]["time"], 1) for own, _ in of_steps],
+        "hosts": [len(same) for _, same in of_steps],
+        "losses": [round(mean(loss for event in same for loss in event["losses"]), 3) for _, same in of_steps],
+    }
+
+
+def run_with(method: str, has_faults: bool) -> Row:
+    load_runtime()
+    plan, reference = None if method == RESTART else relaxc.compile(method), one_host()
+    with cluster(4, NETWORK) as run:
+        worker = partial(train, plan, 2 if has_faults else 3) if plan else partial(restart_with_torchrun, run)
+        for host in range(3):
+            run.start(host, worker)
+        times = cause_faults(run, worker) if has_faults else {}
+        final, steps = final_event(run, 1), run.events(1, "step")
+        spans = zip(times, pairwise([*times.values(), math.inf]), strict=True)
+        return {
+            "loss": round(final["loss"], 4),
+            "loss_of_one_host": round(reference["loss"], 4),
+            "distance": distance_from(reference, final),
+            "lost_steps": len(steps) - len({event["step"] for event in steps}),
+            "step": round(median(b["time"] - a["time"] for a, b in pairwise(steps)), 2),
+            "stalls": {name: run.longest_step(1, *span) for name, span in spans},
+            **(curve(run) if plan and has_faults else {}),
+        }
+
+
+def measure() -> None:
+    for spec in SPECS:
+        for has_faults in (False, True):
+            RESULTS.measure(partial(run_with, spec, has_faults), method=spec, has_faults=has_faults)
+    RESULTS.measure(partial(run_with, RESTART, True), method=RESTART, has_faults=True)
