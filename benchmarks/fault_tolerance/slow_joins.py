@@ -15,8 +15,8 @@ from benchmarks.support.results import Results, Row
 
 RESULTS = Results.beside(__file__)
 SPECS, NETWORK, TIMEOUT, SILENT = ("four_bits", "late_updates"), "8Mbps, 5ms", 5, 3
-WIDTH = 1200
-"""With Adam, the state has 17 MB or more, which take more than three timeouts on the link."""
+WIDTH = 1150
+"""With Adam, the state has 16 MB or more, which take more than three timeouts on the link."""
 
 
 def train(plan: relaxc.Plan) -> None:
@@ -33,13 +33,13 @@ def train(plan: relaxc.Plan) -> None:
 
 
 def until_workers(run: Cluster, workers: int) -> None:
-    """Wait until the first hosts have each made three more steps in a view with this many workers."""
+    """Wait until the first hosts have each made two more steps in a view with this many workers."""
     now = time.monotonic()
 
     def steps(host: int) -> int:
         return sum(event["time"] > now and event["workers"] == workers for event in run.events(host, "step"))
 
-    run.until(lambda: all(steps(host) >= 3 for host in range(workers)))
+    run.until(lambda: all(steps(host) >= 2 for host in range(workers)))
 
 
 def join_twice(spec: str) -> Row:

@@ -177,7 +177,7 @@ class Membership:
         self._member = self.replica.member(self._slot + ("" if "LOCAL_RANK" in os.environ else f"pid{os.getpid()}"))
         own_socket().last_pause = LastLongPause(min_seconds=self.limits.timeout)
         self.tracker = Tracker()  # shared by all views, so that a silence is not timed anew in each view
-        self.watcher = Watcher(RunStore(open_store), self.tracker, self.limits.timeout)
+        self.watcher = Watcher(RunStore(open_store), self.tracker, self.limits)
         self.current = CurrentView(View(0), self.watcher.store.shared)
         self.detector: FailureDetector | None = None  # of the current view
         self.rendezvous: Rendezvous | None = None  # of the current view

@@ -181,9 +181,10 @@ class Done(msgspec.Struct, frozen=True, tag=True):
 
 
 class Receiving(msgspec.Struct, frozen=True, tag=True):
-    """A member has received further bytes of its state transfer. The members' timeouts begin anew."""
+    """A member has received further bytes from `donor`. So both are alive, and the members' timeouts begin anew."""
 
     member: str
+    donor: str
 
 
 Record = Application | LinkReport | Join | Report | Leave | Done | Lost | Receiving
@@ -210,8 +211,8 @@ class Tally:
         self.links: dict[str, LinkReport] = {}
         self.leaves: dict[str, int] = {}
         self.done: set[str] = set()
-        self.receiving = 0
-        """The number of `Receiving` records."""
+        self.transferring = Counter[str]()
+        """For each process, the number of `Receiving` records that name it."""
         self.next_view: View | None = None
         """The view after `view`, once the records determine it. Later records never change it."""
         self.is_finished = False
@@ -269,8 +270,8 @@ class Tally:
                 self.leaves[id] = iteration
             case Done(id) if id in self.present:
                 self.done.add(id)
-            case Receiving(id) if id in self.present:
-                self.receiving += 1
+            case Receiving(id, donor) if id in self.present:
+                self.transferring.update((id, donor))
             case Lost(id, by, reason) if by in self.present or by in self.applicants:
                 self._lose(id, reason)
         self._release_leavers()

@@ -68,7 +68,7 @@ class TransferProgress:
 
     def add(self, size: int) -> None:
         self._received += size
-        self._current.has_received = True
+        self._current.received_from = self._donor
         if time.monotonic() - self._logged_at > SECONDS_BETWEEN_LINES:
             self._logged_at = time.monotonic()
             logger.info("the state transfer has received %s", self)

@@ -62,6 +62,8 @@ class Verdicts:
         self._tracker = tracker
         self._limits = limits
         self._timers = Timers()
+        self._transfers: dict[str, tuple[int, float]] = {}
+        """For each process, its last count in `Tally.transferring`, and when this count was first seen."""
 
     def _others(self, tally: Tally) -> dict[str, Member]:
         """Return the processes that this process has to reach. An applicant need not reach other applicants."""
@@ -134,6 +136,7 @@ class Verdicts:
         trusts_refusals = 2 * len(ended & tally.processes.keys()) <= len(tally.processes)
         worst_connected = tally.worst_connected() if named else None
         worst, other_ends = worst_connected or ("", [])
+        trusts_own_link = not self._is_transferring(self._id, tally)
         for id, history in histories.items():
             had_time_to_report = self._timers.seconds(("named", id), id in named) >= LINK_REPORT_TIME
             owes_report = id in named and tally.owes_link_report(id)
@@ -143,11 +146,20 @@ class Verdicts:
             elif id in tally.applicants:
                 if history.silence >= silent:
                     yield id, f"the members can't connect to it at {tally.applicants[id].process.address}"
+            elif self._is_transferring(id, tally):
+                continue
             elif is_report_overdue and (history.silence >= silent or history.no_answer is NoAnswer.REFUSED):
                 yield id, f"it has not answered for {silent:g} s" if history.no_answer is NoAnswer.SILENT else ENDED
-            elif had_time_to_report and history.silence >= silent and worst in (id, self._id):
+            elif had_time_to_report and history.silence >= silent and worst in (id, self._id) and trusts_own_link:
                 names = ", ".join(tally.view.describe(tally.present[other]) for other in other_ends)
                 yield worst, f"it has had no link to {names} for {silent:g} s"
+
+    def _is_transferring(self, id: str, tally: Tally) -> bool:
+        """Whether a process's state transfer has made progress within `silent`. Its full link may lose the probes."""
+        count, now = tally.transferring[id], time.monotonic()
+        if count != self._transfers.get(id, (0, 0.0))[0]:
+            self._transfers[id] = count, now
+        return count > 0 and now - self._transfers[id][1] < self._limits.silent
 
     def _late(self, tally: Tally) -> Iterator[tuple[str, str]]:
         """Yield the members to exclude although they answer, with the reason."""

@@ -22,6 +22,7 @@ from relaxc.elastic.protocol import (
     View,
 )
 from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, parse_log
+from relaxc.elastic.verdicts import Limits
 
 RETRY_INTERVAL = 0.1
 """Seconds between two attempts to reach the store."""
@@ -30,7 +31,7 @@ CHECKS_PER_VIEW_READ = 10
 SPEEDUP_WHILE_WAITING = 5
 """The log is read this many times as often while the training thread waits."""
 REPORTS_PER_TIMEOUT = 5
-"""How often within the timeout a worker tells the members that its state transfer makes progress."""
+"""How often within `silent` or `timeout` a worker tells the members that its state transfer makes progress."""
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a thread before the process ends."""
 
@@ -48,7 +49,7 @@ class Watcher:
     if a wait for the members times out, which must work without the store.
     """
 
-    def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
+    def __init__(self, store: RunStore, tracker: Tracker, limits: Limits) -> None:
         self.iteration = 0
         """How many iterations this worker has finished."""
         self.iteration_ended = -inf
@@ -60,13 +61,13 @@ class Watcher:
         self.store = store
         self._old_views = OldViews(store)
         self._tracker = tracker
-        self._timeout = timeout
+        self._silent, self._timeout = limits
         self._log_text = b""
         self._checks = 0
         self._malformed = 0
         self._restored_at: float | None = None
         self._receiving_seen = (0, 0)
-        """The number of a view, and the `Receiving` records that its log had when it was last read."""
+        """The number of a view, and the total of `Tally.transferring` when it was last read."""
         self._reported_receiving_at = -inf
         self._is_lost = self._is_stopped = False
         self._to_ask: dict[Process, float] = {}
@@ -191,14 +192,14 @@ class Watcher:
         """Note the progress of any member's state transfer. Return the record of this worker's own, if it is due."""
         if tally.view != current.view:
             return []
-        now, seen = time.monotonic(), (current.view.number, tally.receiving)
-        if tally.receiving and seen != self._receiving_seen:
+        now, seen = time.monotonic(), (current.view.number, tally.transferring.total())
+        if tally.transferring and seen != self._receiving_seen:
             self._receiving_seen, detector.transfer_seen_at = seen, now
-        is_due = now - self._reported_receiving_at > self._timeout_of(current) / REPORTS_PER_TIMEOUT
-        if not (current.has_received and is_due):
+        interval = min(self._timeout_of(current), self._silent) / REPORTS_PER_TIMEOUT
+        if (donor := current.received_from) is None or now - self._reported_receiving_at < interval:
             return []
-        current.has_received, self._reported_receiving_at = False, now
-        return [Receiving(current.view.members[detector.rank].id)]
+        current.received_from, self._reported_receiving_at = None, now
+        return [Receiving(current.view.members[detector.rank].id, current.view.members[donor].id)]
 
     def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
         """Tell the training thread whether its view has ended, and abort the connections if a member is missing."""

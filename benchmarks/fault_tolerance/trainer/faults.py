@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from statistics import mean, median
+from statistics import median
 
 import torch
 
@@ -27,8 +27,8 @@ SPECS, RESTART = ("allreduce", "four_bits", "late_updates"), "torchrun"
 NETWORK, MICRO_BATCH_SECONDS = "200Mbps, 5ms", 0.1
 FAULTS = {"kill": 12, "join": 18, "freeze": 36, "thaw": 44}
 """The step of host 1 after which each fault happens. Host 0 is killed, host 3 joins, and host 2 freezes."""
-LAST_CALL_SECONDS = 5
-"""The time for which torchrun waits for a third host. Its default is 30 s."""
+RENDEZVOUS = "is_host=0,last_call_timeout=5,keep_alive_interval=2"
+"""With these seconds, torchrun restarts much sooner than with its defaults of 30 and 5."""
 
 
 def train(plan: relaxc.Plan | None, min_workers: int = 2) -> None:
@@ -42,7 +42,7 @@ def restart_with_torchrun(run: Cluster) -> None:
     os.environ.update(TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", PYTHONPATH=str(ROOT))
     options = (
         f"--nnodes 2:3 --nproc-per-node 1 --max-restarts 9 --rdzv-id job --rdzv-backend c10d "
-        f"--rdzv-endpoint {run.store} --rdzv-conf is_host=0,last_call_timeout={LAST_CALL_SECONDS},keep_alive_interval=2 "
+        f"--rdzv-endpoint {run.store} --rdzv-conf {RENDEZVOUS} "
         f"--local-addr {run.hosts.address(int(os.environ['HOST']))}"
     )
     program = ["-m", script.__name__, str(run.folder), str(MICRO_BATCH_SECONDS)]
@@ -82,14 +82,21 @@ def distance_from(reference: Row, final: Row) -> float:
     return float(f"{(weights - expected).norm() / expected.norm():.2g}")
 
 
+def lost_steps(run: Cluster) -> int:
+    """Return the steps that host 1 has counted twice, plus the steps that no host has made."""
+    own = [event["step"] for event in run.events(1, "step")]
+    made = {event["step"] for host in range(4) for event in run.events(host, "step")}
+    return len(own) - len(set(own)) + script.STEPS - len(made)
+
+
 def curve(run: Cluster) -> Row:
-    """Return the time, the number of hosts and the mean loss of each step that host 1 has made."""
+    """Return the time, the number of hosts and the loss of each step that host 1 has made."""
     events = [event for host in range(4) for event in run.events(host, "step")]
     of_steps = [(own, [e for e in events if e["step"] == own["step"]]) for own in run.events(1, "step")]
     return {
         "seconds": [round(own["time"] - of_steps[0][0]["time"], 1) for own, _ in of_steps],
         "hosts": [len(same) for _, same in of_steps],
-        "losses": [round(mean(loss for event in same for loss in event["losses"]), 3) for _, same in of_steps],
+        "losses": [round(sum(loss for event in same for loss in event["losses"]), 3) for _, same in of_steps],
     }
 
 
@@ -107,7 +114,7 @@ def run_with(method: str, has_faults: bool) -> Row:
             "loss": round(final["loss"], 4),
             "loss_of_one_host": round(reference["loss"], 4),
             "distance": distance_from(reference, final),
-            "lost_steps": len(steps) - len({event["step"] for event in steps}),
+            "lost_steps": lost_steps(run),
             "step": round(median(b["time"] - a["time"] for a, b in pairwise(steps)), 2),
             "stalls": {name: run.longest_step(1, *span) for name, span in spans},
             **(curve(run) if plan and has_faults else {}),

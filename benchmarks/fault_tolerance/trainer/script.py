@@ -25,8 +25,8 @@ TEXT = Path(__file__).parents[3] / "LICENSE"
 
 
 def sequences() -> list[dict[str, torch.Tensor]]:
-    """Return the rows of the text in a fixed random order. The training rows make about 24 steps."""
-    tokens = torch.tensor(list(TEXT.read_bytes()[: (HELD_OUT + 290) * LENGTH])).view(-1, LENGTH)
+    """Return the rows of the text in a fixed random order. The training rows make 24 steps."""
+    tokens = torch.tensor(list(TEXT.read_bytes()[: (HELD_OUT + 288) * LENGTH])).view(-1, LENGTH)
     rows = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
     return [{"input_ids": row, "labels": row} for row in rows]
 
