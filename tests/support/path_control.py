@@ -51,6 +51,9 @@ class AsyncBlock:
     def is_idle(self) -> bool:
         return self.in_flight is None and self.applying is None
 
+    def skip_round(self, t: int) -> None:
+        pass
+
     def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
         number, self._started = self._started, self._started + 1
         self.in_flight = Started(number, dict(rounds), self._start(number))
