@@ -7,10 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, Trainer, TrainingArguments
 
 SEQUENCES = 45
 """With 2 sequences in a micro-batch and 4 micro-batches in a step, an epoch has 5 whole steps and a shorter one."""
+ARGUMENTS = {
+    "max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "learning_rate": 1e-2,
+    "adam_epsilon": 1e-4, "lr_scheduler_type": "cosine", "max_grad_norm": 0.5, "save_strategy": "no", "use_cpu": True,
+    "disable_tqdm": True, "logging_steps": 100,
+}  # fmt: skip
 
 
 def sequences() -> list[dict[str, torch.Tensor]]:
@@ -35,10 +40,18 @@ def tiny_gpt2() -> GPT2LMHeadModel:
 
 def make_trainer(folder: Path, model: Any = None, data: Any = None, **changes: Any) -> Trainer:
     """`changes` replace the default training arguments."""
-    arguments = {
-        "max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "learning_rate": 1e-2,
-        "adam_epsilon": 1e-4, "lr_scheduler_type": "cosine", "max_grad_norm": 0.5, "save_strategy": "no", "use_cpu": True,
-        "disable_tqdm": True, "logging_steps": 100,
-    }  # fmt: skip
-    options = TrainingArguments(str(folder), **arguments | changes)
+    options = TrainingArguments(str(folder), **ARGUMENTS | changes)
     return Trainer(model or tiny_gpt2(), options, train_dataset=data or sequences(), eval_dataset=sequences()[:4])
+
+
+def make_sft_trainer(folder: Path) -> Trainer:
+    """Return the SFTTrainer of TRL, which the tests don't install."""
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models
+    from trl import SFTConfig, SFTTrainer
+
+    words = Tokenizer(models.WordLevel({str(token): token for token in range(16)}, "0"))
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0")
+    data = Dataset.from_list([{"input_ids": row["labels"][row["labels"] >= 0].tolist()} for row in sequences()])
+    options = SFTConfig(str(folder), **ARGUMENTS, bf16=False)
+    return SFTTrainer(tiny_gpt2(), options, train_dataset=data, processing_class=tokenizer)

@@ -89,12 +89,14 @@ def lost_steps(run: Cluster) -> int:
     return len(own) - len(set(own)) + script.STEPS - len(made)
 
 
-def curve(run: Cluster) -> Row:
-    """Return the time, the number of hosts and the loss of each step that host 1 has made."""
+def curve(run: Cluster, faults: dict[str, float]) -> Row:
+    """Return the time, the number of hosts and the loss of each step that host 1 has made, and the times of `faults`."""
     events = [event for host in range(4) for event in run.events(host, "step")]
     of_steps = [(own, [e for e in events if e["step"] == own["step"]]) for own in run.events(1, "step")]
+    start = of_steps[0][0]["time"]
     return {
-        "seconds": [round(own["time"] - of_steps[0][0]["time"], 1) for own, _ in of_steps],
+        "faults": {name: round(at - start, 1) for name, at in faults.items()},
+        "seconds": [round(own["time"] - start, 1) for own, _ in of_steps],
         "hosts": [len(same) for _, same in of_steps],
         "losses": [round(sum(loss for event in same for loss in event["losses"]), 3) for _, same in of_steps],
     }
@@ -117,7 +119,7 @@ def run_with(method: str, has_faults: bool) -> Row:
             "lost_steps": lost_steps(run),
             "step": round(median(b["time"] - a["time"] for a, b in pairwise(steps)), 2),
             "stalls": {name: run.longest_step(1, *span) for name, span in spans},
-            **(curve(run) if plan and has_faults else {}),
+            **(curve(run, times) if plan and has_faults else {}),
         }
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -38,6 +39,8 @@ def trainer_for(case: str, folder: Path, **changes: Any) -> Any:
     import peft
     import trainers
 
+    if case == "trl":
+        return trainers.make_sft_trainer(folder)
     model, data = trainers.tiny_gpt2(), trainers.Stream() if case == "stream" else None
     if case == "lora":
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True))
@@ -139,8 +142,10 @@ CASES = ["plain", "lora", "stream", "bf16", "scaler", "evaluation", "few micro-b
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", [*CASES, "trl"])
 def test_hosts_that_fail_and_join_train_as_one_host_does(pool: Pool, tmp_path: Path, case: str) -> None:
+    if case == "trl" and not find_spec("trl"):
+        pytest.skip("needs `pip install trl`")
     [(last, expected)] = pool.run(alone, 1, tmp_path / "alone", case)
     first, _, joined = pool.run(with_faults, 3, tmp_path, free_port(), FAMILIES["exact"], case)
     assert first[0] == list(range(1, last + 1)) and joined[0] == list(range(RETURNS_AT + 1, last + 1))
@@ -241,6 +246,9 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         with pytest.raises(ModelError, match="RX0497") as caught:
             train(trainer, 1, FAMILIES["exact"])
         messages[name] = caught.value.message
+    with patch.object(transformers.TrainingArguments, "world_size", 2), pytest.raises(ModelError) as caught:
+        train(trainer, 1, FAMILIES["exact"])
+    messages["a launcher that starts 2 processes"] = caught.value.message
     with patch.object(transformers.Trainer, "_run_epoch", lambda _self: None), pytest.raises(ModelError) as caught:
         relaxc.ElasticCallback(trainer, "host:1")
     return messages | {f"a tested version ({transformers.__version__})": str(caught.value.help)}
