@@ -16,7 +16,7 @@ from benchmarks.support.results import Results, Row
 RESULTS = Results.beside(__file__)
 SPECS, NETWORK, TIMEOUT, SILENT = ("four_bits", "late_updates"), "8Mbps, 5ms", 5, 3
 WIDTH = 1150
-"""With Adam, the state has 16 MB or more, which take more than three timeouts on the link."""
+"""The model's width. With Adam, the state has 16 MB or more, so a transfer takes over three timeouts."""
 
 
 def train(plan: relaxc.Plan) -> None:
@@ -33,7 +33,7 @@ def train(plan: relaxc.Plan) -> None:
 
 
 def until_workers(run: Cluster, workers: int) -> None:
-    """Wait until the first hosts have each made two more steps in a view with this many workers."""
+    """Wait until the first `workers` hosts have each made two more steps at a world size of `workers`."""
     now = time.monotonic()
 
     def steps(host: int) -> int:

@@ -248,7 +248,7 @@ def decode(encoded: torch.Tensor) -> Any:
 
 @contextmanager
 def received_from(rank: int) -> Iterator[None]:
-    """Raises CollectiveError, as for a lost peer, if the block fails to read an object of worker `rank`."""
+    """Convert an error in the block to a CollectiveError that reports a malformed object from worker `rank`."""
     try:
         yield
     except CollectiveError:

@@ -537,8 +537,7 @@ def membership(
     this worker is ready to train.
 
     Args:
-        address: `host:port` of the run's rendezvous store: the address in `torchrun --rdzv-endpoint`, or of
-            `relaxc store`.
+        address: `host:port` of the run's rendezvous store, which `relaxc store` starts.
         min_workers: The minimum world size. The run starts with this many workers, and pauses while it has fewer. All
             workers must pass the same value.
         silent: The heartbeat timeout in seconds, after which an unresponsive worker is excluded. A straggler that still

@@ -181,7 +181,7 @@ class Done(msgspec.Struct, frozen=True, tag=True):
 
 
 class Receiving(msgspec.Struct, frozen=True, tag=True):
-    """A member has received further bytes from `donor`. So both are alive, and the members' timeouts begin anew."""
+    """A member has received more of the state from `donor`. Both count as alive, and all timeouts restart."""
 
     member: str
     donor: str

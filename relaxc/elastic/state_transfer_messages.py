@@ -55,7 +55,7 @@ class TransferError(CollectiveError):
 
 
 class TransferProgress:
-    """Counts the bytes of a state transfer. Tells the members of `current` and the log that they arrive."""
+    """Counts the received bytes of a state transfer, and reports the progress to the members and in the log."""
 
     def __init__(self, current: CurrentView, donor: int) -> None:
         self._current, self._donor = current, donor
@@ -68,10 +68,10 @@ class TransferProgress:
 
     def add(self, size: int) -> None:
         self._received += size
-        self._current.received_from = self._donor
+        self._current.unreported_donor = self._donor
         if time.monotonic() - self._logged_at > SECONDS_BETWEEN_LINES:
             self._logged_at = time.monotonic()
-            logger.info("the state transfer has received %s", self)
+            logger.info("this worker has received %s of the state", self)
 
     def __str__(self) -> str:
         return f"{format_bytes(self._received)} of {format_bytes(self._size)}" if self._size else "nothing"
@@ -180,7 +180,7 @@ def receive_state(
     """
     started, progress = time.monotonic(), TransferProgress(current, rank)
     parameters = scheduled.parameters
-    with _naming_the_transfer(progress), received_from(rank):
+    with _as_transfer_error(progress), received_from(rank):
         send_object(checksums(_frozen(training.model, parameters)).tolist(), rank, groups)
         state, latest = _receive(rank, groups, progress)
         targets = _frozen(training.model, parameters) + [p.data for p in parameters.local]
@@ -199,11 +199,11 @@ def receive_state(
 
 
 @contextmanager
-def _naming_the_transfer(progress: TransferProgress) -> Iterator[None]:
+def _as_transfer_error(progress: TransferProgress) -> Iterator[None]:
     try:
         yield
     except CollectiveError as error:
-        raise TransferError(f"it has received {progress}: {error}") from error
+        raise TransferError(f"The last attempt received {progress}: {error}") from error
 
 
 def _receive(rank: int, groups: ProcessGroups, progress: TransferProgress) -> tuple[dict[str, Any], dict[str, Any]]:

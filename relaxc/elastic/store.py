@@ -264,8 +264,8 @@ class CurrentView:
         """Set while a plan has connections to the members. Any thread may call the function."""
         self.timeout: float | None = None
         """The `timeout` of attach in seconds, if it replaces the membership's timeout for waits in this view."""
-        self.received_from: int | None = None
-        """The rank from which this worker has received bytes of a state transfer since it last told the members."""
+        self.unreported_donor: int | None = None
+        """The donor's rank, if bytes have arrived since this worker's last `Receiving` record."""
         self.state_sender: threading.Thread | None = None
         """The thread that sends this worker's state to new members, if this worker is the donor."""
 

@@ -155,7 +155,7 @@ class Verdicts:
                 yield worst, f"it has had no link to {names} for {silent:g} s"
 
     def _is_transferring(self, id: str, tally: Tally) -> bool:
-        """Whether a process's state transfer has made progress within `silent`. Its full link may lose the probes."""
+        """Whether a process's state transfer has progressed within `silent`. A saturated link may drop probes."""
         count, now = tally.transferring[id], time.monotonic()
         if count != self._transfers.get(id, (0, 0.0))[0]:
             self._transfers[id] = count, now

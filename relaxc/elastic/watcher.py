@@ -189,16 +189,16 @@ class Watcher:
         return self.tally
 
     def _follow_transfers(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> list[Record]:
-        """Note the progress of any member's state transfer. Return the record of this worker's own, if it is due."""
+        """Restart the timeouts if a state transfer has progressed. Return this worker's `Receiving` record if due."""
         if tally.view != current.view:
             return []
         now, seen = time.monotonic(), (current.view.number, tally.transferring.total())
         if tally.transferring and seen != self._receiving_seen:
             self._receiving_seen, detector.transfer_seen_at = seen, now
         interval = min(self._timeout_of(current), self._silent) / REPORTS_PER_TIMEOUT
-        if (donor := current.received_from) is None or now - self._reported_receiving_at < interval:
+        if (donor := current.unreported_donor) is None or now - self._reported_receiving_at < interval:
             return []
-        current.received_from, self._reported_receiving_at = None, now
+        current.unreported_donor, self._reported_receiving_at = None, now
         return [Receiving(current.view.members[detector.rank].id, current.view.members[donor].id)]
 
     def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:

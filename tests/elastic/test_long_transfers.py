@@ -116,7 +116,7 @@ def with_a_transfer(rank: int, _workers: int, port: int, folder: Path, family: s
 @pytest.mark.parametrize("family", ["compressed", pytest.param("streaming", marks=pytest.mark.slow)])
 def test_the_members_and_the_log_learn_of_the_progress(pool: Pool, tmp_path: Path, family: str) -> None:
     log = "\n".join(pool.run(with_a_transfer, 2, free_port(), tmp_path, family, False)[1])
-    assert "receiving the state of the run from rank 0: " in log and "the state transfer has received " in log
+    assert "receiving the state of the run from rank 0: " in log and "this worker has received " in log
 
 
 @pytest.mark.slow

@@ -34,8 +34,8 @@ class Stream(torch.utils.data.IterableDataset[Any]):
 
 def tiny_gpt2() -> GPT2LMHeadModel:
     torch.manual_seed(0)
-    without_dropout = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id"], 0)
-    return GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1, **without_dropout))
+    zero_settings = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id"], 0)
+    return GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1, **zero_settings))
 
 
 def make_trainer(folder: Path, model: Any = None, data: Any = None, **changes: Any) -> Trainer:

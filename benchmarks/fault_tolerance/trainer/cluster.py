@@ -21,8 +21,8 @@ from relaxc.elastic.store import serve
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 from relaxc.tools.hosts.in_host import die_with, enter
 
-PORT, PATIENCE = 29500, 300
-"""The second value is the longest wait for a condition, in seconds."""
+PORT = 29500
+MAX_WAIT_SECONDS = 300
 
 
 def record(**values: object) -> None:
@@ -32,7 +32,7 @@ def record(**values: object) -> None:
 
 
 class Cluster:
-    """The last of `hosts` holds the store. A worker is a fork of this process, which saves the time of its imports."""
+    """Runs a store on the last of `hosts`, and workers on the others. Workers are forked to avoid slow imports."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self.hosts, self.folder = hosts, folder
@@ -72,7 +72,7 @@ class Cluster:
             os.kill(pid, number)
 
     def events(self, host: int, name: str) -> list[Row]:
-        """Return the events of a host that have the value `name`."""
+        """Return the events of a host that have the key `name`."""
         events = map(json.loads, (self.folder / "events").read_text().split("\n")[:-1])
         return [event for event in events if event["host"] == host and name in event]
 
@@ -89,7 +89,7 @@ class Cluster:
 
     def until(self, condition: Callable[[], object]) -> None:
         """Wait for the condition. Raises RuntimeError with the logs if a worker fails, or at the timeout."""
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + MAX_WAIT_SECONDS
         while not condition():
             if time.monotonic() > end or any((process.exitcode or 0) > 0 for process in self.processes.values()):
                 raise RuntimeError("\n".join(f"--- host {host}\n{self.log(host)[-3000:]}" for host in self.processes))

@@ -1,6 +1,6 @@
 """Trains on three hosts while one is killed, a new one joins, and one freezes and thaws.
 
-Each spec also trains without faults. The rival is DDP, which torchrun restarts from a checkpoint on a shared disk.
+Each spec also trains without faults. The baseline is DDP, which torchrun restarts from a checkpoint on a shared disk.
 """
 
 import math
@@ -26,9 +26,9 @@ RESULTS = Results.beside(__file__)
 SPECS, RESTART = ("allreduce", "four_bits", "late_updates"), "torchrun"
 NETWORK, MICRO_BATCH_SECONDS = "200Mbps, 5ms", 0.1
 FAULTS = {"kill": 12, "join": 18, "freeze": 36, "thaw": 44}
-"""The step of host 1 after which each fault happens. Host 0 is killed, host 3 joins, and host 2 freezes."""
+"""The step after which each fault happens. Host 0 is killed, host 3 joins, and host 2 freezes and thaws."""
 RENDEZVOUS = "is_host=0,last_call_timeout=5,keep_alive_interval=2"
-"""With these seconds, torchrun restarts much sooner than with its defaults of 30 and 5."""
+"""The rendezvous options. They restart the workers much sooner than torchrun's defaults of 30 s and 5 s."""
 
 
 def train(plan: relaxc.Plan | None, min_workers: int = 2) -> None:
@@ -50,7 +50,7 @@ def restart_with_torchrun(run: Cluster) -> None:
 
 
 def cause_faults(run: Cluster, worker: Callable[[], None]) -> dict[str, float]:
-    """Cause the faults, and return the time of each. A fault waits until the hosts have got over the previous one."""
+    """Inject each fault once the run has recovered from the previous one, and return the times of the faults."""
     actions = {
         "kill": (partial(run.signal, 0, signal.SIGKILL), 0),
         "join": (partial(run.start, 3, worker), 1),
@@ -90,7 +90,7 @@ def lost_steps(run: Cluster) -> int:
 
 
 def curve(run: Cluster, faults: dict[str, float]) -> Row:
-    """Return the time, the number of hosts and the loss of each step that host 1 has made, and the times of `faults`."""
+    """Return the times of `faults`, and the time, the number of hosts and the loss of each step of host 1."""
     events = [event for host in range(4) for event in run.events(host, "step")]
     of_steps = [(own, [e for e in events if e["step"] == own["step"]]) for own in run.events(1, "step")]
     start = of_steps[0][0]["time"]

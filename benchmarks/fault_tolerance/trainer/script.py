@@ -20,7 +20,7 @@ from benchmarks.fault_tolerance.trainer.cluster import record
 
 STEPS, MICRO_BATCHES, LENGTH, HELD_OUT = 60, 6, 16, 256
 SAVE_STEPS, DDP_TIMEOUT = 10, timedelta(seconds=10)
-"""For the restarts of torchrun. The timeout equals relaxc's `silent`. Its default is 30 minutes."""
+"""The settings of the DDP baseline. Its timeout equals relaxc's `silent`, while PyTorch's default is 30 minutes."""
 TEXT = Path(__file__).parents[3] / "LICENSE"
 
 
@@ -35,7 +35,7 @@ class Recorder(TrainerCallback):
     """Records each step with its micro-batches, and at the end the held-out loss and the weights."""
 
     def __init__(self, model: torch.nn.Module, seconds: Callable[[int], float]) -> None:
-        """`seconds` gives for a step how long the emulated accelerator takes for one micro-batch."""
+        """Emulate an accelerator that takes `seconds(step)` seconds for each micro-batch."""
         self._seconds, self._step, self._losses = seconds, 0, []
         self._pid = os.getpid()
         model.register_forward_hook(self._after_forward)
@@ -58,9 +58,9 @@ class Recorder(TrainerCallback):
 
 def make_trainer(seconds: Callable[[int], float], folder: str = "output", **changes: Any) -> Trainer:
     torch.manual_seed(0)
-    without_dropout = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id"], 0)
+    zero_settings = dict.fromkeys(["resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id"], 0)
     sizes = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 64, "n_layer": 1, "n_head": 2}
-    model = GPT2LMHeadModel(GPT2Config(**sizes, **without_dropout))
+    model = GPT2LMHeadModel(GPT2Config(**sizes, **zero_settings))
     arguments = {
         "max_steps": STEPS, "per_device_train_batch_size": 2, "gradient_accumulation_steps": MICRO_BATCHES,
         "learning_rate": 2e-3, "lr_scheduler_type": "cosine", "warmup_steps": 4, "save_strategy": "no",

@@ -15,14 +15,14 @@ from benchmarks.support.results import Results, Row
 from relaxc.integrations.trainer import shares
 
 RESULTS = Results.beside(__file__)
-MICRO_BATCHES, FAST, SLOW = 14, 0.1, 0.3
-"""The last two are the seconds of a micro-batch."""
-SLOWS_DOWN_AT, STEPS, TIMED = 16, 32, 8
+MICRO_BATCHES = 14
+FAST_SECONDS, SLOW_SECONDS = 0.2, 0.6
+SLOWS_DOWN_AT, STEPS, TIMED = 12, 24, 6
 """After step SLOWS_DOWN_AT, host 0 is slow too. The last TIMED steps of each half are timed."""
 
 
 def seconds_of(host: int, step: int) -> float:
-    return SLOW if host == 2 or (host == 0 and step >= SLOWS_DOWN_AT) else FAST
+    return SLOW_SECONDS if host == 2 or (host == 0 and step >= SLOWS_DOWN_AT) else FAST_SECONDS
 
 
 def train(plan: relaxc.Plan | None) -> None:
@@ -33,8 +33,8 @@ def train(plan: relaxc.Plan | None) -> None:
     trainer.train()
 
 
-def half(run: Cluster, end: int) -> Row:
-    """Return the timed steps before step `end`. An epoch's last step has fewer micro-batches, so medians are used."""
+def summarize_steps(run: Cluster, end: int) -> Row:
+    """Summarize the TIMED steps up to `end` by medians, since an epoch's last step has fewer micro-batches."""
     timed = [run.events(host, "step")[end - TIMED : end] for host in range(3)]
     return {
         "step": round(median(b["time"] - a["time"] for a, b in pairwise(timed[0])), 3),
@@ -44,14 +44,14 @@ def half(run: Cluster, end: int) -> Row:
 
 
 def run_with(follows_speeds: bool) -> Row:
-    plan, least_gain = relaxc.compile("allreduce"), shares.LEAST_GAIN if follows_speeds else math.inf
-    with cluster(4, NETWORK) as run, patch.object(shares, "LEAST_GAIN", least_gain):
+    plan, min_speedup = relaxc.compile("allreduce"), shares.MIN_SPEEDUP if follows_speeds else math.inf
+    with cluster(4, NETWORK) as run, patch.object(shares, "MIN_SPEEDUP", min_speedup):
         run.start(3, partial(train, None))
         reference = final_event(run, 3)
         for host in range(3):
             run.start(host, partial(train, plan))
         final, *_ = [final_event(run, host) for host in range(3)]
-        halves = {"before": half(run, SLOWS_DOWN_AT), "after": half(run, STEPS)}
+        halves = {"before": summarize_steps(run, SLOWS_DOWN_AT), "after": summarize_steps(run, STEPS)}
         return {**halves, "distance": distance_from(reference, final)}
 
 

@@ -1,10 +1,10 @@
-"""`relaxc.ElasticCallback`: lets a Trainer go on when hosts fail, join, or differ in speed.
+"""`relaxc.ElasticCallback`: lets a Trainer keep training when hosts fail, join, or differ in speed.
 
-Each host runs the same script for one process, and loads all batches. The callback collects the micro-batches of a
+Each host runs the same single-process script, and loads all batches. The callback collects the micro-batches of a
 step, and then computes only this host's share of them (steps.py). Two things can disturb a step:
 
-    a host is lost during the step     The step is aborted. Each host repeats it before Trainer counts it.
-    this host has joined, or was away  It has got the state of the run. Its epoch restarts at the run's position.
+- If a host is lost, the step is aborted. The other hosts repeat the step before Trainer counts it.
+- If this host joins or rejoins, it receives the run's state, and restarts its epoch at the run's next batch.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from relaxc.worker.worker import Worker
 
 EQUAL_ON_ALL_HOSTS = (
     "per_device_train_batch_size", "gradient_accumulation_steps", "seed", "data_seed", "max_steps", "num_train_epochs",
-    "max_grad_norm", "lr_scheduler_type", "warmup_steps",
+    "max_grad_norm", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps",
 )  # fmt: skip
 """The training arguments that a host must share with the run. They select its batches, and shape its updates."""
 
@@ -46,8 +46,8 @@ class ElasticCallback(TrainerCallback):  # type: ignore[misc]
     """Elastic training for the Trainer of transformers and its subclasses: hosts may fail, join, and differ in speed.
 
     Start the same script on each host, with one process, the same arguments and the same data. The hosts need no shared
-    disk. They split the `gradient_accumulation_steps` micro-batches of each step, so a step has the script's batch,
-    whatever their number. If the spec only averages gradients, a faster host takes more micro-batches.
+    disk. They split the `gradient_accumulation_steps` micro-batches of each step, so the global batch doesn't
+    depend on the number of hosts. If the spec only averages gradients, a faster host takes more micro-batches.
 
     Each host logs, evaluates and saves. Its logged training loss covers its own micro-batches.
 
@@ -114,7 +114,7 @@ class ElasticCallback(TrainerCallback):  # type: ignore[misc]
 
 @dataclass
 class _Position:
-    """The epoch of the run's next step, and the step with which this epoch has begun. A host that joins receives it."""
+    """Holds the current epoch, and the global step at which it began. A new host receives the run's position."""
 
     epoch: int = 0
     first_step: int = 0
@@ -126,12 +126,15 @@ class _Position:
         self.epoch, self.first_step = int(state["epoch"]), int(state["first_step"])
 
 
-class _OutOfStep(BaseException):
-    """The run is at another step than this host's Trainer. It is no Exception, since a script may catch those."""
+class _StepMismatch(BaseException):
+    """Signals that the run and this host's Trainer are at different steps.
+
+    It derives from BaseException, so that `except Exception` in a script doesn't catch it.
+    """
 
 
 class _ElasticRun:
-    """Follows one call of `Trainer.train`."""
+    """Wraps Trainer's methods for one call of `Trainer.train`, and keeps this host at the run's step."""
 
     def __init__(self, trainer: Any, plan: Plan, member: Membership, attach_arguments: Mapping[str, Any]) -> None:
         self._trainer, self._plan, self._membership, self._attach_arguments = trainer, plan, member, attach_arguments
@@ -139,9 +142,9 @@ class _ElasticRun:
         self._steps: SharedSteps | None = None
         self._batches: list[MicroBatch] = []
         """The micro-batches of the current step."""
-        self._of_run = _Position()
-        self._own: _Position | None = None
-        """The epoch that this host's Trainer runs. It is ahead of `_of_run` if a step spans two epochs."""
+        self._run_position = _Position()
+        self._trainer_position: _Position | None = None
+        """The position of this host's Trainer, which is ahead of `_run_position` if a step spans two epochs."""
         self._begins_epoch = False
         self._undo = ExitStack()
         for wrapper in (
@@ -161,22 +164,24 @@ class _ElasticRun:
     # --- epochs
 
     def _run_epochs(self, run_epoch: internals.RunEpoch, epoch: int, skipped: int) -> None:
-        """Train until the run has finished `epoch`. After a resume, Trainer would skip `skipped` batches of it."""
+        """Train until the run has finished `epoch`. `skipped` counts the batches that a checkpoint has covered."""
         state, per_step = self._trainer.state, self._trainer.args.gradient_accumulation_steps
-        own = self._own = self._own or _Position(epoch, state.global_step - skipped // per_step)
+        own = self._trainer_position = self._trainer_position or _Position(
+            epoch, state.global_step - skipped // per_step
+        )
         with self._leaving_after_error():
             while own.epoch <= epoch and not self._trainer.control.should_training_stop:
                 try:
                     self._begins_epoch = True
                     run_epoch(own.epoch, (state.global_step - own.first_step) * per_step)
                     own.epoch, own.first_step = own.epoch + 1, state.global_step
-                except _OutOfStep:
-                    self._go_to_run(own)
+                except _StepMismatch:
+                    self._jump_to_run_position(own)
 
-    def _go_to_run(self, own: _Position) -> None:
+    def _jump_to_run_position(self, own: _Position) -> None:
         assert self._worker is not None
         internals.jump_to(self._trainer, self._worker.progress.iterations)
-        own.load_state_dict(self._of_run.state_dict())
+        own.load_state_dict(self._run_position.state_dict())
         self._batches = []
         if self._trainer.state.global_step >= self._trainer.state.max_steps:
             self._trainer.control.should_training_stop = True
@@ -195,10 +200,13 @@ class _ElasticRun:
             raise
 
     def _get_batch_samples(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Load the batches of a step. A sampler may shuffle with torch's global generator, which dropout advances."""
-        assert self._own is not None
+        """Load the micro-batches of a step, with a fixed seed at the start of an epoch.
+
+        A sampler may shuffle with torch's global generator, whose state differs between hosts because of dropout.
+        """
+        assert self._trainer_position is not None
         begins_epoch, self._begins_epoch = self._begins_epoch, False
-        with _seeded(self._trainer.args.seed + self._own.epoch) if begins_epoch else nullcontext():
+        with _seeded(self._trainer.args.seed + self._trainer_position.epoch) if begins_epoch else nullcontext():
             return original(*arguments, **keywords)
 
     # --- steps
@@ -207,12 +215,12 @@ class _ElasticRun:
         self, original: Callable[..., torch.Tensor], model: Any, inputs: Any, *arguments: Any, **keywords: Any
     ) -> torch.Tensor:
         """Collect a micro-batch. After the last one of a step, compute this host's share."""
-        assert self._own is not None
+        assert self._trainer_position is not None
         trainer = self._trainer
-        is_in_step = self._worker is None or self._worker.progress.iterations == trainer.state.global_step
-        if not self._batches and is_in_step:
-            self._of_run.load_state_dict(self._own.state_dict())
-        divisor = internals.micro_batches_of_step(trainer)
+        is_at_run_step = self._worker is None or self._worker.progress.iterations == trainer.state.global_step
+        if not self._batches and is_at_run_step:
+            self._run_position.load_state_dict(self._trainer_position.state_dict())
+        divisor = internals.loss_divisor(trainer)
         self._batches.append(MicroBatch(original, model, inputs, arguments, keywords, divisor))
         if not trainer.accelerator.sync_gradients:
             return torch.zeros((), device=trainer.args.device)
@@ -224,11 +232,11 @@ class _ElasticRun:
             self._steps = SharedSteps(self._trainer, self._worker, attach_to_model(self._worker))
         self._worker.begin_iteration()
         if self._worker.progress.iterations != self._trainer.state.global_step:
-            raise _OutOfStep
+            raise _StepMismatch
         return self._steps.compute(self._batches)
 
     def repeat_aborted_step(self) -> None:
-        """Called after the optimizer's step, and before Trainer steps the scheduler and counts the step."""
+        """Repeat an aborted step until it succeeds, before Trainer steps the scheduler and counts the step."""
         assert self._worker is not None
         trainer = self._trainer
         while self._worker.progress.iterations == trainer.state.global_step:
@@ -242,18 +250,18 @@ class _ElasticRun:
     def _join(self) -> Worker:
         """Join the run, and receive its state."""
         trainer, member = self._trainer, self._membership
-        shared = [trainer.lr_scheduler, self._of_run]
+        shared = [trainer.lr_scheduler, self._run_position]
         training = training_objects(trainer.model, trainer.optimizer, trainer.accelerator.scaler, shared)
         member.iteration = trainer.state.global_step
-        member.signature = {"training argument": _settings(trainer)}
-        arguments = {"sample": trace_model(trainer.model, self._call_of_model), **self._attach_arguments}
+        member.signature = {"training argument": _describe_arguments(trainer)}
+        arguments = {"sample": trace_model(trainer.model, self._capture_model_inputs), **self._attach_arguments}
         worker = start_worker(self._plan, training, membership=member, **arguments)
         note_attached(self._plan.folder)
         log_attach(worker)
         return worker
 
-    def _call_of_model(self) -> Sample:
-        """Run the first micro-batch until it calls the model. Only the process of a trace may do this."""
+    def _capture_model_inputs(self) -> Sample:
+        """Return the model's arguments for the first micro-batch. Call this only in the tracer's forked process."""
 
         def stop(_model: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             raise _ModelCalled(Sample(args, kwargs))
@@ -270,7 +278,7 @@ class _ModelCalled(BaseException):
     """Stops a training step at the model's forward pass, and holds the arguments of this pass."""
 
 
-def _settings(trainer: Any) -> list[str]:
+def _describe_arguments(trainer: Any) -> list[str]:
     lines = [f"{name} = {getattr(trainer.args, name, None)}" for name in EQUAL_ON_ALL_HOSTS]
     return [*lines, f"{trainer.state.max_steps} steps in {trainer.state.num_train_epochs} epochs"]
 

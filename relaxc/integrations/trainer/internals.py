@@ -14,20 +14,20 @@ from relaxc.errors import ModelError
 
 TESTED_VERSIONS = ("5.24.0",)
 METHODS = ("_run_epoch", "_clip_grad_norm", "get_batch_samples")
-OF_RUN_EPOCH = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
+RUN_EPOCH_ARGUMENTS = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
 """The arguments of `Trainer._run_epoch` that select the first batch."""
-COUNTERS = ("_globalstep_last_logged", "_initial_global_step")
-"""The steps from which Trainer averages the logged losses. A trainer has them once its training has begun."""
+LOGGING_START_STEPS = ("_globalstep_last_logged", "_initial_global_step")
+"""The attributes that hold the steps since which Trainer averages its losses. They exist once training begins."""
 
 RunEpoch = Callable[[int, int], None]
-"""Trains the epoch with the first number, after it has skipped as many batches as the second number says."""
+"""A function `run_epoch(epoch, skipped)` that skips the first `skipped` batches of `epoch` and trains on the rest."""
 
 
 def require_methods(trainer: Any) -> None:
     """Raise ModelError (RX0498) if the trainer lacks a private method, or one of its arguments."""
     require(trainer, *METHODS)
     arguments = inspect.signature(transformers.Trainer._run_epoch).parameters
-    if missing := [name for name in OF_RUN_EPOCH if name not in arguments]:
+    if missing := [name for name in RUN_EPOCH_ARGUMENTS if name not in arguments]:
         raise _version_error(f"_run_epoch({missing[0]}=...)")
 
 
@@ -51,7 +51,7 @@ def has_own_loop(trainer: Any) -> bool:
 
 def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> MethodWrapper:
     """Call `hook` in place of each epoch. It gets a `RunEpoch`, the epoch, and the batches that Trainer would skip."""
-    require(trainer, *COUNTERS)
+    require(trainer, *LOGGING_START_STEPS)
 
     def replaced(original: Callable[..., None], **arguments: Any) -> None:
         checkpoint = arguments["resume_from_checkpoint"]
@@ -59,9 +59,11 @@ def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> Met
         own_start = arguments["epoch"], arguments["steps_trained_in_current_epoch"] if is_resumed else 0
 
         def run_epoch(epoch: int, skipped: int) -> None:
-            # Trainer skips batches only for a checkpoint. It reads just the random state from it, which may be missing.
-            folder = checkpoint if is_resumed and (epoch, skipped) == own_start else os.devnull if skipped else None
-            original(**arguments | dict(zip(OF_RUN_EPOCH, (epoch, epoch, skipped, folder), strict=True)))
+            # Trainer skips batches only when it resumes, so os.devnull stands in for a checkpoint. This works because
+            # the epoch reads only the RNG state from the checkpoint, and tolerates a missing file.
+            placeholder = os.devnull if skipped else None
+            folder = checkpoint if is_resumed and (epoch, skipped) == own_start else placeholder
+            original(**arguments | dict(zip(RUN_EPOCH_ARGUMENTS, (epoch, epoch, skipped, folder), strict=True)))
 
         hook(run_epoch, *own_start)
 
@@ -70,7 +72,7 @@ def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> Met
 
 def jump_to(trainer: Any, step: int) -> None:
     """Set the trainer's step. The logged losses remain means over the steps that this host has made."""
-    for name in COUNTERS:
+    for name in LOGGING_START_STEPS:
         setattr(trainer, name, getattr(trainer, name) + step - trainer.state.global_step)
     trainer.state.global_step = step
 
@@ -80,11 +82,11 @@ def clip_gradients(trainer: Any) -> None:
         trainer._clip_grad_norm(trainer.model)
 
 
-def micro_batches_of_step(trainer: Any) -> int:
+def loss_divisor(trainer: Any) -> int:
     """Return the number by which Trainer divides the loss of the current micro-batch."""
     require(trainer, "current_gradient_accumulation_steps")
     return int(trainer.current_gradient_accumulation_steps)
 
 
-def set_micro_batches_of_step(trainer: Any, count: int) -> None:
+def set_loss_divisor(trainer: Any, count: int) -> None:
     trainer.current_gradient_accumulation_steps = count

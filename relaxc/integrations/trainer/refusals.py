@@ -1,4 +1,4 @@
-"""Refuses the options of Trainer that elastic training can't serve."""
+"""Refuses the options of Trainer that elastic training doesn't support."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from transformers import EarlyStoppingCallback
 from relaxc.errors import ModelError
 from relaxc.integrations.trainer import internals
 
-ONE_GPU = "start one process for each GPU, each with `python` and its own CUDA_VISIBLE_DEVICES"
+ONE_PROCESS_PER_GPU = "start one process for each GPU, each with `python` and its own CUDA_VISIBLE_DEVICES"
 LACKS_EVALUATIONS = "a host that joins lacks the earlier evaluations"
 
 
 def refuse_unsupported(trainer: Any) -> None:
-    """Raise ModelError (RX0497) for the first option of the trainer that elastic training can't serve."""
-    for problem, remedy in chain(_of_the_launch(trainer), _of_the_training(trainer)):
+    """Raise ModelError (RX0497) for the first option of the trainer that elastic training doesn't support."""
+    for problem, remedy in chain(_launch_problems(trainer), _training_problems(trainer)):
         raise ModelError("RX0497", f"ElasticCallback doesn't support {problem}", remedy)
 
 
-def _of_the_launch(trainer: Any) -> Iterator[tuple[str, str]]:
+def _launch_problems(trainer: Any) -> Iterator[tuple[str, str]]:
     args = trainer.args
     if args.world_size > 1:
-        yield f"a launcher that starts {args.world_size} processes of one Trainer", ONE_GPU
+        yield f"a launcher that starts {args.world_size} processes of one Trainer", ONE_PROCESS_PER_GPU
     if args.n_gpu > 1:
-        yield f"a process that trains on {args.n_gpu} GPUs", ONE_GPU
+        yield f"a process that trains on {args.n_gpu} GPUs", ONE_PROCESS_PER_GPU
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         yield "DeepSpeed or FSDP", "remove `deepspeed` and `fsdp` from the arguments"
 
 
-def _of_the_training(trainer: Any) -> Iterator[tuple[str, str]]:
+def _training_problems(trainer: Any) -> Iterator[tuple[str, str]]:
     args = trainer.args
     if any(isinstance(callback, EarlyStoppingCallback) for callback in trainer.callback_handler.callbacks):
         yield f"EarlyStoppingCallback, since {LACKS_EVALUATIONS}", "remove it, and set `max_steps`"

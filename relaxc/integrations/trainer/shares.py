@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from math import inf, isfinite
 from statistics import mean
 
-PERIOD = 4
-"""The hosts exchange their times in the first step of a view, and then in every fourth step."""
-LEAST_GAIN = 1.05
-"""The shares change only if the step gets this many times as fast, so that noise doesn't move them."""
+STEPS_BETWEEN_REPORTS = 4
+"""The hosts exchange their micro-batch times after each membership change, and then at this interval."""
+MIN_SPEEDUP = 1.05
+"""The speed-up of a step that a new split must exceed, so that timing noise doesn't change the shares."""
 
 
 def split(count: int, seconds: Sequence[float]) -> list[int]:
     """Return how many of `count` micro-batches each host takes, given its `seconds` for one micro-batch.
 
-    Each host gets at least one if there are enough, so that its time stays known.
+    If there are enough micro-batches, each host gets at least one, so that it can still measure its speed.
 
     Example:
         >>> split(14, [1, 1, 3])
@@ -32,8 +32,8 @@ def step_seconds(shares: Sequence[int], seconds: Sequence[float]) -> float:
     return max(share * each for share, each in zip(shares, seconds, strict=True))
 
 
-class Speeds:
-    """The times for a micro-batch from which all hosts compute the same shares."""
+class MicroBatchTimes:
+    """Tracks each host's time per micro-batch. All hosts hold the same times, so they compute the same shares."""
 
     def __init__(self) -> None:
         self.own_seconds = inf
@@ -51,10 +51,10 @@ class Speeds:
         return self._last_report
 
     def update(self, reports: Sequence[float], count: int) -> None:
-        """Take over the reports of all hosts, if that shortens a step of `count` micro-batches."""
+        """Adopt the reported times if the resulting split shortens a step of `count` micro-batches."""
         typical = mean([each for each in reports if isfinite(each)] or [1.0])
         seconds = [each if isfinite(each) else typical for each in reports]
-        if step_seconds(self.shares(count), seconds) > LEAST_GAIN * step_seconds(split(count, seconds), seconds):
+        if step_seconds(self.shares(count), seconds) > MIN_SPEEDUP * step_seconds(split(count, seconds), seconds):
             self._agreed = seconds
 
     def shares(self, count: int) -> list[int]:

@@ -16,7 +16,7 @@ from relaxc.base.log import logger
 from relaxc.base.torch_compat.callbacks import queue
 from relaxc.errors import ModelError
 from relaxc.integrations.trainer import internals
-from relaxc.integrations.trainer.shares import PERIOD, Speeds
+from relaxc.integrations.trainer.shares import STEPS_BETWEEN_REPORTS, MicroBatchTimes
 from relaxc.worker.worker import Worker
 
 
@@ -33,7 +33,7 @@ class MicroBatch(NamedTuple):
 
     def run(self, trainer: Any) -> torch.Tensor:
         """Run the forward and the backward pass, and return the loss."""
-        internals.set_micro_batches_of_step(trainer, self.divisor)
+        internals.set_loss_divisor(trainer, self.divisor)
         # Under torchrun, Trainer wraps the model of a single process in DDP, which would average the gradients again.
         model = self.model.module if isinstance(self.model, torch.nn.parallel.DistributedDataParallel) else self.model
         inputs = copy.copy(self.inputs)  # The step may be repeated, and `compute_loss` may remove the labels.
@@ -41,60 +41,60 @@ class MicroBatch(NamedTuple):
 
 
 class SharedSteps:
-    """Gives each host some micro-batches of a step. The plan's mean is then the gradient of all micro-batches."""
+    """Computes this host's share of each step, scaled so that the mean over the hosts is the full batch's gradient."""
 
     def __init__(self, trainer: Any, worker: Worker, relaxed: AttachedPlan) -> None:
         self._trainer, self._worker, self._relaxed = trainer, worker, relaxed
-        self._speeds = Speeds()
+        self._times = MicroBatchTimes()
         self._connection: object = None
         self._steps_in_view = 0
         self._logged: list[int] = []
 
     def compute(self, batches: Sequence[MicroBatch]) -> torch.Tensor:
-        """Run this host's share, after `Worker.begin_iteration`. Return an estimate of the loss of all `batches`."""
+        """Run this host's share and return its loss, scaled to the full step. Call `Worker.begin_iteration` first."""
         if self._worker.scheduled.has_local_gradients:
-            share, weight = self._equal_share(len(batches))
+            share, factor = self._equal_share(len(batches))
         else:
-            share, weight = self._share_by_speed(len(batches))
+            share, factor = self._share_by_speed(len(batches))
         losses = []
         for index in share:
             with nullcontext() if index == share[-1] else self._relaxed.no_sync():
-                losses.append(self._run(batches[index], weight))
+                losses.append(self._run(batches[index], factor))
         return torch.stack(losses).mean() * len(batches)
 
     def _equal_share(self, count: int) -> tuple[range, float]:
-        """Return the share for local steps, and the weight that makes its gradient as large as that of all batches."""
+        """Return this host's share of an even split, and the factor that scales its gradient to the full batch."""
         hosts = self._worker.connection.groups.workers
         first = (self._worker.rank + self._relaxed.iterations) % hosts  # The hosts take turns with the remainder.
         share = range(first % count, count, hosts)
         return share, count / len(share)
 
     def _share_by_speed(self, count: int) -> tuple[range, float]:
-        """Return the share, and the weight that turns the plan's mean over the hosts into a sum."""
-        self._update_speeds()
-        shares, rank = self._speeds.shares(count), self._worker.rank
+        """Return this host's share, and the factor that turns the mean of the hosts' gradients into their sum."""
+        self._exchange_times()
+        shares, rank = self._times.shares(count), self._worker.rank
         first = sum(shares[:rank])
         # A host without a share still needs a backward pass, in which it receives the mean.
         return (range(first, first + shares[rank]), len(shares)) if shares[rank] else (range(1), 0)
 
-    def _update_speeds(self) -> None:
+    def _exchange_times(self) -> None:
         """Exchange the hosts' times if that is due. If a host is lost, the step is aborted."""
         connection, count = self._worker.connection, self._trainer.args.gradient_accumulation_steps
         if connection is not self._connection:
             self._connection, self._steps_in_view = connection, 0
-            self._speeds.begin_view(connection.groups.workers)
-        if self._steps_in_view % PERIOD == 0 and not self._worker.is_step_aborted:
+            self._times.begin_view(connection.groups.workers)
+        if self._steps_in_view % STEPS_BETWEEN_REPORTS == 0 and not self._worker.is_step_aborted:
             with connection.collective():
-                own = torch.tensor([self._speeds.report()], device="cpu")
-                self._speeds.update(torch.cat(connection.groups.gather_tensors(own)).tolist(), count)
+                own = torch.tensor([self._times.report()], device="cpu")
+                self._times.update(torch.cat(connection.groups.gather_tensors(own)).tolist(), count)
         self._steps_in_view += 1
-        if (shares := self._speeds.shares(count)) != self._logged:
+        if (shares := self._times.shares(count)) != self._logged:
             self._logged = shares
             message = "step %d: the hosts take %s of the %d micro-batches, and this host is rank %d"
             logger.info(message, self._relaxed.iterations + 1, " + ".join(map(str, shares)), count, self._worker.rank)
 
-    def _run(self, batch: MicroBatch, weight: float) -> torch.Tensor:
-        """Run a micro-batch whose gradient is multiplied by `weight`, and time it without the wait for the exchange."""
+    def _run(self, batch: MicroBatch, factor: float) -> torch.Tensor:
+        """Run a micro-batch whose gradient is multiplied by `factor`, and time it without the wait for the exchange."""
         start, device = time.perf_counter(), self._trainer.args.device
         ends: list[float] = []
 
@@ -104,9 +104,9 @@ class SharedSteps:
             ends.append(time.perf_counter())
 
         def backward(original: Callable[..., None], loss: torch.Tensor, **keywords: Any) -> None:
-            weighted = loss * weight
-            weighted.register_hook(lambda _: queue(end_of_pass))  # type: ignore[no-untyped-call]
-            original(weighted, **keywords)
+            scaled = loss * factor
+            scaled.register_hook(lambda _: queue(end_of_pass))  # type: ignore[no-untyped-call]
+            original(scaled, **keywords)
 
         wrapper = MethodWrapper(self._trainer.accelerator, "backward", backward)
         try:
@@ -116,5 +116,5 @@ class SharedSteps:
         if not ends:
             message = "ElasticCallback doesn't support a training_step that doesn't call accelerator.backward()"
             raise ModelError("RX0497", message, "call self.accelerator.backward(loss) in place of loss.backward()")
-        self._speeds.own_seconds = min(self._speeds.own_seconds, ends[-1] - start)
+        self._times.own_seconds = min(self._times.own_seconds, ends[-1] - start)
         return loss

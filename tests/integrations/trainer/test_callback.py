@@ -189,13 +189,13 @@ def test_after_the_loss_of_all_hosts_the_run_resumes_from_the_newest_checkpoint(
 
 def with_unequal_speeds(rank: int, _workers: int, folder: Path, port: int) -> tuple[list[int], torch.Tensor]:
     """Host 0 reports three times the time of host 1. Return this host's micro-batches in each step."""
-    from relaxc.integrations.trainer.shares import Speeds
+    from relaxc.integrations.trainer.shares import MicroBatchTimes
 
     become_host(rank, port)
     trainer, passes, counts = trainer_for("plain", folder / str(rank)), [], []
     trainer.model.register_forward_hook(lambda *_: passes.append(1))
     on_event(trainer, "on_step_end", lambda _: (counts.append(len(passes)), passes.clear()))
-    with patch.object(Speeds, "report", lambda _: 1.0 if (rank == 1) == (len(counts) < 8) else 3.0):
+    with patch.object(MicroBatchTimes, "report", lambda _: 1.0 if (rank == 1) == (len(counts) < 8) else 3.0):
         train(trainer, port, FAMILIES["exact"], min_workers=2)
     return counts, weights_of(trainer)
 

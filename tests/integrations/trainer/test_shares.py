@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from relaxc.integrations.trainer.shares import Speeds, split
+from relaxc.integrations.trainer.shares import MicroBatchTimes, split
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ def test_the_split_gives_the_shortest_step(count: int, seconds: list[float], sha
 
 
 def test_the_shares_follow_a_host_that_slows_down_but_not_noise() -> None:
-    speeds = Speeds()
+    speeds = MicroBatchTimes()
     speeds.begin_view(3)
     for reports, shares in [
         ([inf] * 3, [5, 5, 4]),
@@ -31,14 +31,14 @@ def test_the_shares_follow_a_host_that_slows_down_but_not_noise() -> None:
 
 
 def test_a_new_host_counts_as_a_typical_one() -> None:
-    speeds = Speeds()
+    speeds = MicroBatchTimes()
     speeds.begin_view(3)
     speeds.update([1, 3, inf], 11)
     assert speeds.shares(11) == [6, 2, 3]
 
 
 def test_a_host_reports_its_best_time_since_its_last_report() -> None:
-    speeds = Speeds()
+    speeds = MicroBatchTimes()
     assert speeds.report() == inf
     for seconds in (1.0, 3.0):
         speeds.own_seconds = min(speeds.own_seconds, seconds)
