@@ -16,6 +16,9 @@ from relaxc.comm.process_groups import ProcessGroups
 
 pytestmark = pytest.mark.slow
 
+TO_CONNECT = 2
+"""The calls that connect the channels of a plan."""
+
 
 @contextmanager
 def counted(counts: dict[str, int], name: str) -> Iterator[None]:
@@ -62,13 +65,13 @@ def test_more_tensors_take_no_more_messages(pool: Pool, spec: str) -> None:
     few, many = (pool.run(messages, 2, layers, spec) for layers in (5, 150))
     assert few == many
     # The comparison, the checksums of the tensors, the tensors that differ, and the confirmation of success.
-    assert few[0]["attach"] <= 4
+    assert few[0]["attach"] <= 4 + TO_CONNECT
     # If the weights differ between the workers, a load checks that the model has weights that some worker has saved.
     assert few[0]["state"] <= (0 if spec == loops.CODED else 3)
 
 
 def test_equal_models_are_not_sent(pool: Pool) -> None:
-    assert pool.run(equal, 2) == [2, 2]  # the comparison, and the confirmation of success
+    assert pool.run(equal, 2) == [2 + TO_CONNECT] * 2  # the comparison, and the confirmation of success
 
 
 def equal(_rank: int, _workers: int) -> int:
