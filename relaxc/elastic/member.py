@@ -118,7 +118,8 @@ def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -
     assert watcher.agreement is not None
     watcher.agreement.is_done = True
     watcher.poller.wake()
-    while time.monotonic() - started < limits.timeout:
+    assert membership.detector is not None
+    while membership.detector.seconds_since(started) < limits.timeout:
         current, tally = membership.current, watcher.tally
         is_tally_current = tally.view == current.view
         if current.is_excluded or (is_tally_current and (tally.is_finished or own in tally.lost)):
