@@ -249,7 +249,7 @@ class Agreement:
             raise ExchangeError(
                 "RX0651",
                 "the run has finished without this worker: its members have called detach()",
-                "to begin a new run, start the store again, or give relaxc.membership another `run=`",
+                "to begin a new run, restart the store, or pass another `run=` to membership() or ElasticCallback()",
             )
         if not self.view.accepts(self._member):
             raise self._refusal(self.view.members[0])

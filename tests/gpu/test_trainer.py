@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import gpu
 import loops
@@ -16,6 +18,8 @@ from pool import Pool
 from ports import free_port
 
 import relaxc
+
+STEPS = 8
 
 
 @pytest.mark.parametrize("spec", ["four_bits", "late_updates"])
@@ -30,32 +34,41 @@ class Preempted(Exception):
     pass
 
 
-def while_a_host_fails(rank: int, _workers: int, folder: Path, port: int, precision: str) -> tuple[int, list[float]]:
-    """Return the last step, and the losses before the training, after plain Trainer's, and after the elastic one."""
+def weights_of(trainer: Any) -> torch.Tensor:
+    return torch.nn.utils.parameters_to_vector(trainer.model.parameters()).detach().cpu()
+
+
+def while_a_host_fails(rank: int, _workers: int, folder: Path, port: int, precision: str) -> tuple[int, float]:
+    """Return the last step. Rank 0 also returns the error of its weights, relative to plain Trainer's total update."""
     import trainers
 
     hold_store(rank, port)
     dist.barrier()
     dist.destroy_process_group()
-    plain, elastic = (trainers.make_trainer(folder / str(rank), use_cpu=False, **{precision: True}) for _ in range(2))
-    assert elastic.args.device.type == "cuda"
-    first_loss = plain.evaluate()["eval_loss"]
-    plain.train()
+    with patch.object(trainers.TrainingArguments, "n_gpu", 1):  # This is the effect of CUDA_VISIBLE_DEVICES.
+        options = {"use_cpu": False, precision: True, "max_steps": STEPS}
+        plain, elastic = (trainers.make_trainer(folder / str(rank), **options) for _ in range(2))
+        assert elastic.args.device.type == "cuda"
 
-    def fail(*_: object) -> None:
-        if rank == 2 and elastic.state.global_step >= 3 and torch.is_grad_enabled():
-            raise Preempted
+        def fail(*_: object) -> None:
+            if rank == 2 and elastic.state.global_step >= 2:
+                raise Preempted
 
-    elastic.model.register_forward_hook(fail)
-    elastic.add_callback(relaxc.ElasticCallback(elastic, f"127.0.0.1:{port}", loops.plan("four_bits"), min_workers=2))
-    with suppress(Preempted):
-        elastic.train()
-    return elastic.state.global_step, [first_loss, *(each.evaluate()["eval_loss"] for each in (plain, elastic))]
+        elastic.model.register_forward_hook(fail)
+        plan = loops.plan("allreduce")
+        elastic.add_callback(relaxc.ElasticCallback(elastic, f"127.0.0.1:{port}", plan, min_workers=2))
+        with suppress(Preempted):
+            elastic.train()
+        if rank > 0:
+            return elastic.state.global_step, 0.0
+        first = weights_of(plain)
+        plain.train()
+    error = (weights_of(elastic) - weights_of(plain)).norm() / (weights_of(plain) - first).norm()
+    return elastic.state.global_step, float(error)
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_the_elastic_callback_goes_on_without_a_host(pool: Pool, tmp_path: Path, precision: str) -> None:
-    *survivors, (last_step, _) = pool.run(while_a_host_fails, 3, tmp_path, free_port(), precision)
-    assert last_step < 14
-    for step, (first, plain, elastic) in survivors:
-        assert step == 14 and first - elastic == pytest.approx(first - plain, rel=0.1)
+    (step, error), (other_step, _), (last_step, _) = pool.run(while_a_host_fails, 3, tmp_path, free_port(), precision)
+    assert step == other_step == STEPS > last_step
+    assert error < 0.05

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,23 @@ class Stream(torch.utils.data.IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
         return iter(sequences())
+
+
+class ShuffledStream(Stream):
+    """Shuffles with Python's global generator."""
+
+    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
+        return iter(random.sample(sequences(), SEQUENCES))
+
+
+class EagerSampler(torch.utils.data.Sampler[int]):
+    """Shuffles with torch's global generator as soon as an iterator is created, as a loader with processes does."""
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(torch.randperm(SEQUENCES).tolist())
+
+    def __len__(self) -> int:
+        return SEQUENCES
 
 
 def tiny_gpt2() -> GPT2LMHeadModel:

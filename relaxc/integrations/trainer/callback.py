@@ -10,8 +10,8 @@ step, and then computes only this host's share of them (steps.py). Two things ca
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import asdict, dataclass
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any
 
@@ -28,6 +28,7 @@ from relaxc.comm.failure import reason_of
 from relaxc.comm.failure_detector import SILENT
 from relaxc.elastic.membership import Membership, membership
 from relaxc.integrations.trainer import internals
+from relaxc.integrations.trainer.data_generators import DataGenerators
 from relaxc.integrations.trainer.refusals import refuse_unsupported
 from relaxc.integrations.trainer.steps import MicroBatch, SharedSteps
 from relaxc.model.trace.graph import Sample
@@ -37,7 +38,8 @@ from relaxc.worker.worker import Worker
 
 EQUAL_ON_ALL_HOSTS = (
     "per_device_train_batch_size", "gradient_accumulation_steps", "seed", "data_seed", "max_steps", "num_train_epochs",
-    "max_grad_norm", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps",
+    "max_grad_norm", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "train_sampling_strategy",
+    "dataloader_drop_last",
 )  # fmt: skip
 """The training arguments that a host must share with the run. They select its batches, and shape its updates."""
 
@@ -145,7 +147,7 @@ class _ElasticRun:
         self._run_position = _Position()
         self._trainer_position: _Position | None = None
         """The position of this host's Trainer, which is ahead of `_run_position` if a step spans two epochs."""
-        self._begins_epoch = False
+        self._generators = DataGenerators()
         self._undo = ExitStack()
         for wrapper in (
             internals.wrap_epochs(trainer, self._run_epochs),
@@ -172,7 +174,7 @@ class _ElasticRun:
         with self._leaving_after_error():
             while own.epoch <= epoch and not self._trainer.control.should_training_stop:
                 try:
-                    self._begins_epoch = True
+                    self._generators.begin_epoch(self._trainer.args.seed + own.epoch)
                     run_epoch(own.epoch, (state.global_step - own.first_step) * per_step)
                     own.epoch, own.first_step = own.epoch + 1, state.global_step
                 except _StepMismatch:
@@ -184,7 +186,7 @@ class _ElasticRun:
         own.load_state_dict(self._run_position.state_dict())
         self._batches = []
         if self._trainer.state.global_step >= self._trainer.state.max_steps:
-            self._trainer.control.should_training_stop = True
+            internals.end_training(self._trainer)
 
     @contextmanager
     def _leaving_after_error(self) -> Iterator[None]:
@@ -200,14 +202,11 @@ class _ElasticRun:
             raise
 
     def _get_batch_samples(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Load the micro-batches of a step, with a fixed seed at the start of an epoch.
-
-        A sampler may shuffle with torch's global generator, whose state differs between hosts because of dropout.
-        """
-        assert self._trainer_position is not None
-        begins_epoch, self._begins_epoch = self._begins_epoch, False
-        with _seeded(self._trainer.args.seed + self._trainer_position.epoch) if begins_epoch else nullcontext():
+        self._generators.switch(is_loading=True)
+        try:
             return original(*arguments, **keywords)
+        finally:
+            self._generators.switch(is_loading=False)
 
     # --- steps
 
@@ -227,13 +226,20 @@ class _ElasticRun:
         return self._compute_share()
 
     def _compute_share(self) -> torch.Tensor:
+        position = replace(self._run_position)
         if self._worker is None or self._steps is None:
             self._worker = self._join()
             self._steps = SharedSteps(self._trainer, self._worker, attach_to_model(self._worker))
+            self._require_step_of_run(position)  # The run may have reached its last step.
         self._worker.begin_iteration()
-        if self._worker.progress.iterations != self._trainer.state.global_step:
-            raise _StepMismatch
+        self._require_step_of_run(position)
         return self._steps.compute(self._batches)
+
+    def _require_step_of_run(self, position: _Position) -> None:
+        """Raise _StepMismatch if a state transfer has changed the run's step, or moved it away from `position`."""
+        assert self._worker is not None
+        if self._worker.progress.iterations != self._trainer.state.global_step or self._run_position != position:
+            raise _StepMismatch
 
     def repeat_aborted_step(self) -> None:
         """Repeat an aborted step until it succeeds, before Trainer steps the scheduler and counts the step."""
@@ -281,11 +287,3 @@ class _ModelCalled(BaseException):
 def _describe_arguments(trainer: Any) -> list[str]:
     lines = [f"{name} = {getattr(trainer.args, name, None)}" for name in EQUAL_ON_ALL_HOSTS]
     return [*lines, f"{trainer.state.max_steps} steps in {trainer.state.num_train_epochs} epochs"]
-
-
-@contextmanager
-def _seeded(seed: int) -> Iterator[None]:
-    """Seed torch's generator for the CPU within the block."""
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
-        yield

@@ -13,7 +13,7 @@ from relaxc.attach.scaler_hooks import MethodWrapper
 from relaxc.errors import ModelError
 
 TESTED_VERSIONS = ("5.24.0",)
-METHODS = ("_run_epoch", "_clip_grad_norm", "get_batch_samples")
+METHODS = ("_run_epoch", "_clip_grad_norm", "_load_rng_state", "_save_checkpoint", "get_batch_samples")
 RUN_EPOCH_ARGUMENTS = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
 """The arguments of `Trainer._run_epoch` that select the first batch."""
 LOGGING_START_STEPS = ("_globalstep_last_logged", "_initial_global_step")
@@ -56,16 +56,16 @@ def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> Met
     def replaced(original: Callable[..., None], **arguments: Any) -> None:
         checkpoint = arguments["resume_from_checkpoint"]
         is_resumed = checkpoint is not None and arguments["epoch"] == arguments["epochs_trained"]
-        own_start = arguments["epoch"], arguments["steps_trained_in_current_epoch"] if is_resumed else 0
+        if is_resumed:
+            trainer._load_rng_state(checkpoint)
 
         def run_epoch(epoch: int, skipped: int) -> None:
             # Trainer skips batches only when it resumes, so os.devnull stands in for a checkpoint. This works because
             # the epoch reads only the RNG state from the checkpoint, and tolerates a missing file.
-            placeholder = os.devnull if skipped else None
-            folder = checkpoint if is_resumed and (epoch, skipped) == own_start else placeholder
+            folder = os.devnull if skipped else None
             original(**arguments | dict(zip(RUN_EPOCH_ARGUMENTS, (epoch, epoch, skipped, folder), strict=True)))
 
-        hook(run_epoch, *own_start)
+        hook(run_epoch, arguments["epoch"], arguments["steps_trained_in_current_epoch"] if is_resumed else 0)
 
     return MethodWrapper(trainer, "_run_epoch", replaced)
 
@@ -75,6 +75,13 @@ def jump_to(trainer: Any, step: int) -> None:
     for name in LOGGING_START_STEPS:
         setattr(trainer, name, getattr(trainer, name) + step - trainer.state.global_step)
     trainer.state.global_step = step
+
+
+def end_training(trainer: Any) -> None:
+    """Stop the training after a jump to its last step, and save the checkpoint that this step would have saved."""
+    trainer.control.should_training_stop = True
+    if trainer.args.save_strategy != "no":
+        trainer._save_checkpoint(trainer.model, trial=None)
 
 
 def clip_gradients(trainer: Any) -> None:

@@ -44,6 +44,10 @@ def _training_problems(trainer: Any) -> Iterator[tuple[str, str]]:
         yield "auto_find_batch_size, since all hosts need the same batches", "set per_device_train_batch_size"
     if args.ignore_data_skip:
         yield "ignore_data_skip, since all hosts need the same batches", "remove this argument"
+    if not getattr(args, "dataloader_in_order", True):
+        yield "dataloader_in_order=False, since all hosts need the same batches", "remove this argument"
+    if _trains_outside_of_model(trainer):
+        yield "an optimizer with parameters that the model doesn't have", "register these parameters in the model"
     if any(word in str(args.optim).lower() for word in ("lomo", "layerwise")):
         yield "an optimizer that steps during the backward pass", "choose another `optim`"
     if trainer.state.is_hyper_param_search:
@@ -52,3 +56,9 @@ def _training_problems(trainer: Any) -> Iterator[tuple[str, str]]:
         yield "a trainer that generates its batches, such as GRPOTrainer", "use a trainer with a fixed dataset"
     if internals.has_own_loop(trainer):
         yield f"{type(trainer).__name__}, which has its own loop", "override only methods such as compute_loss"
+
+
+def _trains_outside_of_model(trainer: Any) -> bool:
+    of_model = set(trainer.model.parameters())
+    of_optimizer = (parameter for group in trainer.optimizer.param_groups for parameter in group["params"])
+    return any(parameter.requires_grad and parameter not in of_model for parameter in of_optimizer)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, NamedTuple
 
@@ -12,12 +12,18 @@ import torch
 
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.scaler_hooks import MethodWrapper
-from relaxc.base.log import logger
+from relaxc.base.log import logger, warn_once
 from relaxc.base.torch_compat.callbacks import queue
+from relaxc.comm.collectives import checksum
 from relaxc.errors import ModelError
 from relaxc.integrations.trainer import internals
 from relaxc.integrations.trainer.shares import STEPS_BETWEEN_REPORTS, MicroBatchTimes
 from relaxc.worker.worker import Worker
+
+DIFFERENT_BATCHES = (
+    "the hosts have loaded different batches for the same step. Random augmentation or masking causes this, and is "
+    "harmless. Otherwise some samples are repeated and others omitted: give all hosts the same data in the same order"
+)
 
 
 class MicroBatch(NamedTuple):
@@ -55,7 +61,7 @@ class SharedSteps:
         if self._worker.scheduled.has_local_gradients:
             share, factor = self._equal_share(len(batches))
         else:
-            share, factor = self._share_by_speed(len(batches))
+            share, factor = self._share_by_speed(batches)
         losses = []
         for index in share:
             with nullcontext() if index == share[-1] else self._relaxed.no_sync():
@@ -69,10 +75,12 @@ class SharedSteps:
         share = range(first % count, count, hosts)
         return share, count / len(share)
 
-    def _share_by_speed(self, count: int) -> tuple[range, float]:
+    def _share_by_speed(self, batches: Sequence[MicroBatch]) -> tuple[range, float]:
         """Return this host's share, and the factor that turns the mean of the hosts' gradients into their sum."""
         self._exchange_times()
-        shares, rank = self._times.shares(count), self._worker.rank
+        if self._steps_in_view == 1:
+            self._compare_batches(batches[0])
+        shares, rank = self._times.shares(len(batches)), self._worker.rank
         first = sum(shares[:rank])
         # A host without a share still needs a backward pass, in which it receives the mean.
         return (range(first, first + shares[rank]), len(shares)) if shares[rank] else (range(1), 0)
@@ -92,6 +100,19 @@ class SharedSteps:
             self._logged = shares
             message = "step %d: the hosts take %s of the %d micro-batches, and this host is rank %d"
             logger.info(message, self._relaxed.iterations + 1, " + ".join(map(str, shares)), count, self._worker.rank)
+            if 0 in shares:
+                warn_once("some hosts have no micro-batch to compute: raise gradient_accumulation_steps")
+
+    def _compare_batches(self, batch: MicroBatch) -> None:
+        """Warn if the hosts have loaded different data. This is no error, since augmentation may be random."""
+        connection = self._worker.connection
+        if self._worker.is_step_aborted:
+            return
+        values = batch.inputs.values() if isinstance(batch.inputs, Mapping) else [batch.inputs]
+        own = checksum([value.contiguous() for value in values if isinstance(value, torch.Tensor)])
+        with connection.collective():
+            if any(other != own for other in connection.groups.gather_tensors(own[None])):
+                warn_once(DIFFERENT_BATCHES)
 
     def _run(self, batch: MicroBatch, factor: float) -> torch.Tensor:
         """Run a micro-batch whose gradient is multiplied by `factor`, and time it without the wait for the exchange."""

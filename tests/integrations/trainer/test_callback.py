@@ -23,6 +23,7 @@ from ports import free_port
 from waiting import until
 
 import relaxc
+from relaxc.comm.collectives import checksum
 from relaxc.errors import ExchangeError, ModelError
 
 pytestmark = pytest.mark.slow
@@ -41,7 +42,9 @@ def trainer_for(case: str, folder: Path, **changes: Any) -> Any:
 
     if case == "trl":
         return trainers.make_sft_trainer(folder)
-    model, data = trainers.tiny_gpt2(), trainers.Stream() if case == "stream" else None
+    datasets = {"stream": trainers.Stream(), "shuffled stream": trainers.ShuffledStream()}
+    datasets["other data"] = trainers.sequences()[:: -1 if folder.name == "2" else 1]
+    model, data = trainers.tiny_gpt2(), datasets.get(case)
     if case == "lora":
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True))
     changes |= {
@@ -52,6 +55,9 @@ def trainer_for(case: str, folder: Path, **changes: Any) -> Any:
         "checkpointing": {"gradient_checkpointing": True},
     }.get(case, {})
     trainer = trainers.make_trainer(folder, model, data, **changes)
+    if case == "own loader":
+        loader = torch.utils.data.DataLoader(trainers.sequences(), 2, sampler=trainers.EagerSampler())
+        trainer.get_train_dataloader = lambda: loader
     if case == "scaler":  # accelerate has no fp16 for CPUs. The first scales overflow, so their steps are skipped.
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**100, backoff_factor=2.0**-30)
         next(model.parameters()).register_hook(
@@ -162,6 +168,28 @@ def test_each_family_loses_no_step(pool: Pool, tmp_path: Path, spec: str) -> Non
     assert all(progress(host[1]) > 0.5 * progress(expected) for host in (first, joined))
 
 
+def loaded_batches(rank: int, _workers: int, folder: Path, port: int, case: str) -> tuple[dict[int, int], list[str]]:
+    """Return a checksum of this host's first micro-batch in each step, and its log."""
+    from relaxc.integrations.trainer.steps import SharedSteps
+
+    compute, sums = SharedSteps.compute, {}
+
+    def spy(steps: Any, batches: Any) -> torch.Tensor:
+        sums[steps._trainer.state.global_step] = int(checksum([batches[0].inputs["input_ids"]]))
+        return compute(steps, batches)
+
+    with patch.object(SharedSteps, "compute", spy):
+        return sums, with_faults(rank, _workers, folder, port, FAMILIES["exact"], case)[2]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("case", ["shuffled stream", "own loader", "other data"])
+def test_a_new_host_loads_the_batches_of_the_run_or_warns(pool: Pool, tmp_path: Path, case: str) -> None:
+    (of_run, _), _, (of_new_host, log) = pool.run(loaded_batches, 3, tmp_path, free_port(), case)
+    assert of_new_host and (of_new_host.items() <= of_run.items()) == (case != "other data")
+    assert any("have loaded different batches" in line for line in log) == (case == "other data")
+
+
 def until_all_are_lost(
     rank: int, _workers: int, folder: Path, port: int, checkpoints: list[int | None]
 ) -> torch.Tensor:
@@ -185,6 +213,50 @@ def test_after_the_loss_of_all_hosts_the_run_resumes_from_the_newest_checkpoint(
     pool.run(until_all_are_lost, 3, tmp_path, free_port(), [])
     for weights in pool.run(until_all_are_lost, 3, tmp_path, free_port(), [None, 8, 4]):
         assert distance(weights, expected) < 1e-5
+
+
+def with_a_restart(rank: int, _workers: int, folder: Path, port: int) -> torch.Tensor:
+    """Host 1 fails after it has saved step 8, in the second epoch of a stream. It resumes while the run pauses."""
+    become_host(rank, port)
+    trainer, restarted = (trainer_for("stream", folder / str(rank), save_strategy="steps", save_steps=8) for _ in "ab")
+
+    def fail(_step: int) -> None:
+        if rank == 1:
+            raise Preempted
+
+    on_event(trainer, "on_save", fail)
+    with suppress(Preempted):
+        train(trainer, port, FAMILIES["exact"], min_workers=2)
+        return weights_of(trainer)
+    train(restarted, port, FAMILIES["exact"], folder / "1" / "checkpoint-8", min_workers=2)
+    return weights_of(restarted)
+
+
+def test_a_host_that_resumes_at_the_step_of_the_run_takes_its_position_in_a_stream(pool: Pool, tmp_path: Path) -> None:
+    [(_, expected)] = pool.run(alone, 1, tmp_path / "alone", "stream")
+    assert all(distance(weights, expected) < 1e-5 for weights in pool.run(with_a_restart, 2, tmp_path, free_port()))
+
+
+def after_the_last_step(rank: int, _workers: int, folder: Path, port: int) -> int:
+    """Host 1 joins when host 0 has made the last step of the run."""
+    become_host(rank, port)
+    trainer = trainer_for("plain", folder / str(rank), save_strategy="steps", save_steps=100)
+
+    def wait_for_host(step: int) -> None:
+        if step == 14:
+            (folder / "may join").touch()
+            until(lambda: run_of(trainer)._membership.change_requested)
+            run_of(trainer)._worker.begin_iteration()
+
+    on_event(trainer, "on_step_end", wait_for_host)
+    until(lambda: rank == 0 or (folder / "may join").exists())
+    train(trainer, port, FAMILIES["exact"])
+    return int(trainer.state.global_step)
+
+
+def test_a_host_that_gets_the_state_of_the_last_step_saves_it(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(after_the_last_step, 2, tmp_path, free_port()) == [14, 14]
+    assert (tmp_path / "1" / "checkpoint-14").exists()
 
 
 def with_unequal_speeds(rank: int, _workers: int, folder: Path, port: int) -> tuple[list[int], torch.Tensor]:
@@ -237,12 +309,15 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         "a scheduler that follows a metric": with_evaluation | {"lr_scheduler_type": "reduce_lr_on_plateau"},
         "auto_find_batch_size": {"auto_find_batch_size": True},
         "ignore_data_skip": {"ignore_data_skip": True},
+        "an optimizer with parameters that the model doesn't have": {},
     }
     messages = {}
     for name, changes in cases.items():
         trainer = trainer_for("plain", folder, **changes)
         if name == "EarlyStoppingCallback":
             trainer.add_callback(transformers.EarlyStoppingCallback())
+        if name.startswith("an optimizer"):
+            trainer.optimizer = torch.optim.SGD([*trainer.model.parameters(), torch.ones(1, requires_grad=True)])
         with pytest.raises(ModelError, match="RX0497") as caught:
             train(trainer, 1, FAMILIES["exact"])
         messages[name] = caught.value.message
