@@ -35,7 +35,7 @@ def train(plan: relaxc.Plan | None, min_workers: int = 2) -> None:
     trainer = script.make_trainer(lambda _: MICRO_BATCH_SECONDS * (plan is not None))
     if plan is not None:
         trainer.add_callback(relaxc.ElasticCallback(trainer, os.environ["STORE"], plan, min_workers=min_workers))
-    trainer.train()
+    script.train_and_record(trainer)
 
 
 def restart_with_torchrun(run: Cluster) -> None:

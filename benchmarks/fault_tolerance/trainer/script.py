@@ -32,7 +32,7 @@ def sequences() -> list[dict[str, torch.Tensor]]:
 
 
 class Recorder(TrainerCallback):
-    """Records each step with its micro-batches, and at the end the held-out loss and the weights."""
+    """Records each step with the losses of its micro-batches."""
 
     def __init__(self, model: torch.nn.Module, seconds: Callable[[int], float]) -> None:
         """Emulate an accelerator that takes `seconds(step)` seconds for each micro-batch."""
@@ -49,11 +49,14 @@ class Recorder(TrainerCallback):
         record(step=state.global_step, losses=self._losses)
         self._step, self._losses = state.global_step, []
 
-    def on_train_end(self, _arguments: object, _state: object, _control: object, **objects: Any) -> None:
-        model = objects["model"].eval()
-        with torch.no_grad():
-            loss = model(**torch.utils.data.default_collate(sequences()[:HELD_OUT])).loss.item()
-            record(loss=loss, weights=torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
+
+def train_and_record(trainer: Trainer, checkpoint: str | None = None) -> None:
+    """Train, and record the held-out loss and the weights of the model that `train()` leaves."""
+    trainer.train(checkpoint)
+    model = trainer.model.eval()
+    with torch.no_grad():
+        loss = model(**torch.utils.data.default_collate(sequences()[:HELD_OUT])).loss.item()
+        record(loss=loss, weights=torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
 
 
 def make_trainer(seconds: Callable[[int], float], folder: str = "output", **changes: Any) -> Trainer:
@@ -75,7 +78,7 @@ def train_with_ddp(folder: str, seconds: float) -> None:
     arguments = {"save_strategy": "steps", "save_steps": SAVE_STEPS, "ddp_backend": "gloo"}
     micro_batches = MICRO_BATCHES // dist.get_world_size()
     trainer = make_trainer(lambda _: seconds, folder, gradient_accumulation_steps=micro_batches, **arguments)
-    trainer.train(get_last_checkpoint(folder))
+    train_and_record(trainer, get_last_checkpoint(folder))
 
 
 if __name__ == "__main__":

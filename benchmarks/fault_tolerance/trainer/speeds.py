@@ -30,7 +30,7 @@ def train(plan: relaxc.Plan | None) -> None:
     trainer = script.make_trainer(seconds, max_steps=STEPS, gradient_accumulation_steps=MICRO_BATCHES)
     if plan is not None:
         trainer.add_callback(relaxc.ElasticCallback(trainer, os.environ["STORE"], plan, min_workers=3))
-    trainer.train()
+    script.train_and_record(trainer)
 
 
 def summarize_steps(run: Cluster, end: int) -> Row:
