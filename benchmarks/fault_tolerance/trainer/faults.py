@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from statistics import median
+from statistics import mean, median
 
 import torch
 
@@ -24,6 +24,7 @@ from relaxc.build.runtime_library import load_runtime
 
 RESULTS = Results.beside(__file__)
 SPECS, RESTART = ("allreduce", "four_bits", "late_updates"), "torchrun"
+PLOTTED = "four_bits"
 NETWORK, MICRO_BATCH_SECONDS = "200Mbps, 5ms", 0.1
 FAULTS = {"kill": 12, "join": 18, "freeze": 36, "thaw": 44}
 """The step after which each fault happens. Host 0 is killed, host 3 joins, and host 2 freezes and thaws."""
@@ -89,6 +90,11 @@ def lost_steps(run: Cluster) -> int:
     return len(own) - len(set(own)) + script.STEPS - len(made)
 
 
+def loss_of_step(events: list[Row]) -> float:
+    """Return the loss of a step from the events of all hosts. A sum would count the micro-batches of an abort twice."""
+    return round(script.MICRO_BATCHES * mean(loss for event in events for loss in event["losses"]), 3)
+
+
 def curve(run: Cluster, faults: dict[str, float]) -> Row:
     """Return the times of `faults`, and the time, the number of hosts and the loss of each step of host 1."""
     events = [event for host in range(4) for event in run.events(host, "step")]
@@ -98,7 +104,7 @@ def curve(run: Cluster, faults: dict[str, float]) -> Row:
         "faults": {name: round(at - start, 1) for name, at in faults.items()},
         "seconds": [round(own["time"] - start, 1) for own, _ in of_steps],
         "hosts": [len(same) for _, same in of_steps],
-        "losses": [round(sum(loss for event in same for loss in event["losses"]), 3) for _, same in of_steps],
+        "losses": [loss_of_step(same) for _, same in of_steps],
     }
 
 
@@ -119,7 +125,7 @@ def run_with(method: str, has_faults: bool) -> Row:
             "lost_steps": lost_steps(run),
             "step": round(median(b["time"] - a["time"] for a, b in pairwise(steps)), 2),
             "stalls": {name: run.longest_step(1, *span) for name, span in spans},
-            **(curve(run, times) if plan and has_faults else {}),
+            **(curve(run, times) if method == PLOTTED and has_faults else {}),
         }
 
 
