@@ -17,6 +17,7 @@ from typing import NamedTuple
 from relaxc.autotune.builds import build_default_plans
 from relaxc.base.supervisor import supervised
 from relaxc.base.units import format_seconds
+from relaxc.tools.demo.other_load import free_cores
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 
 SCRIPT = Path(__file__).with_name("train.py")
@@ -37,6 +38,8 @@ ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 BUILD = [sys.executable, "-c", "from relaxc.autotune.builds import build_default_plans; build_default_plans()"]
 NICENESS = 10
 STEPS_TO_AVERAGE = 40
+MIN_FREE_FRACTION = 0.75
+"""The demo gives a verdict only if other programs have left this fraction of a core for each host."""
 
 
 class Evaluation(NamedTuple):
@@ -85,15 +88,21 @@ def _compare(network: str, steps: int | None, folder: Path) -> None:
         on_hosts, training = ["relaxc", "hosts", "--network", network, "--"], ["python", *script]
         options = ["--report", str(report)]
     ddp = _run_while_building([*on_hosts, *training])
-    autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
+    cores: list[float] = []
+    with free_cores(cores):
+        autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
     print("\nThe third run is decentralized SGD on a ring. The demo compiles it from a spec of one line.")
     _run(["relaxc", "compile", SPEC, "-o", plan])
-    compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
+    with free_cores(cores):
+        compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
     print("\nThe last run is one host alone, with the same global batch.")
-    alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
+    with free_cores(cores):
+        alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
     plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
-    print("", *summary(Runs(ddp, autotuned, compiled, alone), steps_before_switch, not emulation_error), sep="\n")
+    is_busy = min(cores) < MIN_FREE_FRACTION * min(HOSTS, len(os.sched_getaffinity(0)))
+    runs = Runs(ddp, autotuned, compiled, alone)
+    print("", *summary(runs, steps_before_switch, not emulation_error, is_busy), sep="\n")
 
 
 def _run_while_building(command: list[str]) -> ScriptOutput:
@@ -140,7 +149,7 @@ def _run(command: list[str]) -> ScriptOutput:
     return run
 
 
-def summary(runs: Runs, steps_before_switch: int, has_links: bool) -> list[str]:
+def summary(runs: Runs, steps_before_switch: int, has_links: bool, is_busy: bool = False) -> list[str]:
     """Return a table and a conclusion. The runs are compared at the highest final loss, since all have reached it."""
     loss = max(run.evaluations[-1].loss for run in runs)
     seconds = [_seconds_to(loss, run.evaluations) for run in runs]
@@ -155,6 +164,8 @@ def summary(runs: Runs, steps_before_switch: int, has_links: bool) -> list[str]:
         conclusion = "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
     elif not steps_before_switch:
         conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."
+    elif is_busy:
+        conclusion = "Other programs took much of the CPU, so these times say little. Run the demo on a quiet machine."
     else:
         conclusion = "\n".join(_speed_ups(*seconds))
     lines = [f"{title:32}" + "".join(f"{cell:>16}" for cell in cells) for title, cells in rows.items()]

@@ -8,12 +8,13 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 from waiting import HANG, until
 
 from relaxc.cli.main import status
-from relaxc.tools.demo import comparison
+from relaxc.tools.demo import comparison, other_load
 from relaxc.tools.demo.comparison import SCRIPT, Evaluation, Runs, ScriptOutput, summary
 from relaxc.tools.hosts import hosts
 
@@ -46,6 +47,27 @@ def test_the_demo_says_if_one_host_alone_is_faster() -> None:
     plain, relaxed, alone = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (4.0, 2.0, 1.0))
     conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, has_links=True)[-1]
     assert "0.5 times as fast as on one host alone. So the second host did not pay here." in conclusion
+
+
+def test_a_busy_machine_gets_no_verdict() -> None:
+    plain, relaxed, alone = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (4.0, 2.0, 1.0))
+    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, has_links=True, is_busy=True)[-1]
+    assert conclusion.startswith("Other programs took much of the CPU") and "second host" not in conclusion
+
+
+def test_the_free_cores_count_the_time_of_other_programs_but_not_of_the_demo() -> None:
+    ticks = 10 * os.sysconf("SC_CLK_TCK")
+    stats = ["cpu 0 0 0 0 0 0 0 0\ncpu0 0 0 0 0 0 0 0 0", f"cpu 9 9 9 9 9 9 9 9\ncpu0 {ticks} 0 0 9 9 9 9 0"]
+    found: list[float] = []
+    with (
+        patch.object(other_load, "Path", lambda _: Mock(read_text=lambda: stats.pop(0))),
+        patch.object(other_load, "time", Mock(monotonic=iter([0, 10]).__next__)),
+        patch.object(os, "sched_getaffinity", return_value={0, 1}),
+        patch.object(os, "times", side_effect=[(0, 0, 0, 0, 0), (1, 0, 3, 0, 10)]),
+        other_load.free_cores(found),
+    ):
+        pass
+    assert found == [pytest.approx(2 - 0.6)]
 
 
 def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -> None:
