@@ -41,7 +41,12 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
         ("four_bits", r"\d+ in C\+\+ and CUDA, compiled for this CPU", "12.6 % of DDP's bytes, for GPT-2", "NCCL"),
         ("allreduce", "none", "100 % of DDP's bytes", "NCCL"),
         ('relax gradients for "of_my_model"', "none", "run `relaxc explain", "NCCL"),
-        ("cluster { workers = 8 } relax gradients { delay = 1, compensate = none }", "", "100 % .* 8 workers", "Gloo"),
+        (
+            "cluster { workers = 8 } relax gradients { delay = 1, compensate = none }",
+            "",
+            "100 % .* 8 workers",
+            "Gloo.*--transport nccl",
+        ),
         pytest.param("swarm", r"\d+", "at most", "Gloo, since .* asynchronous", marks=pytest.mark.slow),
     ],
 )
