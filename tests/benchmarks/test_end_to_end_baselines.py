@@ -158,16 +158,14 @@ def test_each_equivalent_agrees_with_its_library() -> None:
 
 
 @pytest.mark.slow
-def test_the_chart_has_six_whole_bars_for_each_network() -> None:
+def test_the_chart_compares_each_plan_with_the_methods_that_give_up_the_same() -> None:
     report.speed_up(figure := Figure())
     for axes, network in zip(figure.axes, NETWORKS, strict=True):
         rows = (
-            report.HOOK,
             ONE_HOST.name,
-            report.POWERSGD,
-            report.best_baseline(network),
-            report.DEFAULT,
-            report.NAMED,
+            *(report.HOOK, report.DEFAULT),
+            *(report.POWERSGD, report.LOW_RANK),
+            *(report.TORCHFT.name, report.HIVEMIND.name, report.NAMED),
         )
         widths = [bar.get_width() for bar in axes.patches]
         assert widths == [report.speed_ups(network)[row] for row in rows]

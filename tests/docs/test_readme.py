@@ -14,6 +14,7 @@ from pool import Pool
 
 import relaxc
 from relaxc.base.torch_compat.versions import OLDEST_TORCH
+from relaxc.cli import specs
 from relaxc.cli.main import status
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
 from relaxc.predict import ranking
@@ -79,6 +80,17 @@ def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -
     assert status(["compile", "four_bits", "-o", str(tmp_path / "plan")]) == 0
     assert {"kernels.cpp", "kernels.cu", "manifest.json"} <= {path.name for path in (tmp_path / "plan").iterdir()}
     assert "__global__" in (tmp_path / "plan" / "kernels.cu").read_text()
+
+
+def test_the_readme_shows_what_the_compiler_prints(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    spec, output = (re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)[0] for language in ("relax", "text"))
+    assert status(["compile", spec, "-o", str(tmp_path / "plan")]) == 0
+    assert set(output.splitlines()) <= set(map(str.strip, capsys.readouterr().out.splitlines()))
+
+
+def test_the_readme_recommends_what_relaxc_specs_recommends() -> None:
+    named = re.findall(r"^\| `--spec (\w+)` \|", README, re.MULTILINE)
+    assert (*(plan.spec for plan in CANDIDATES), *named) == specs.RECOMMENDED
 
 
 def test_the_versions_are_the_required_ones() -> None:
