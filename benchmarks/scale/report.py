@@ -54,8 +54,22 @@ def large_runs() -> str:
     return _large_runs(LARGE_RUN.rows())
 
 
+def _largest() -> Row:
+    return max(LARGE_RUN.rows(), key=lambda row: row["hosts"] * row["per_host"])
+
+
 def largest_run() -> str:
-    return _large_runs([max(LARGE_RUN.rows(), key=lambda row: row["hosts"] * row["per_host"])])
+    return _large_runs([_largest()])
+
+
+def highlight() -> str:
+    """Return the README's sentence on the largest runs. Its links are relative to the README."""
+    row, gossiping = _largest(), max(row["workers"] for row in PAIRINGS.rows())
+    return (
+        f"The [largest tested runs](docs/how-to/multi-host.md#many-workers) have {row['hosts']} emulated hosts with "
+        f"{row['per_host']} ranks each, and {gossiping} workers that gossip asynchronously "
+        "([results](benchmarks/scale/large_run.jsonl))."
+    )
 
 
 def highest_to_lowest(row: Row) -> float:
@@ -124,7 +138,7 @@ def attach() -> str:
     )
 
 
-TEXTS = {text.__name__: text for text in (large_runs, largest_run, pairings, swarm_losses, members, attach)}
+TEXTS = {text.__name__: text for text in (large_runs, largest_run, highlight, pairings, swarm_losses, members, attach)}
 SOURCES = {
     "large_runs": [LARGE_RUN],
     "largest_run": [LARGE_RUN],
