@@ -11,6 +11,7 @@ from relaxc.predict.efficiency import ALONE
 LEFT_OUT = {
     "four_bits": ["wide", "real"],
     "three_bits": ["wide", "real"],
+    "two_bits": ["smollm2", "resnet18"],
     "late_updates": ["wide", "distilgpt2", "smollm2", "resnet18"],
     "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
