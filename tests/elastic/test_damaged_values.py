@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -122,16 +123,16 @@ def test_a_tie_goes_to_the_lowest_rank(pool: Pool) -> None:
 
 
 def receive_a_wrong_bit(number: int, workers: int, port: int) -> tuple[list[torch.Tensor], list[str]]:
-    receive, damaged = state_transfer_messages.receive, []
+    receive_each, damaged = state_transfer_messages.receive_each, []
 
-    def damage_once(*arguments: Any) -> torch.Tensor:
-        message = receive(*arguments)
-        if not damaged:
-            damaged.append(message.bitwise_xor_(1))
-        return message
+    def damage_once(*arguments: Any) -> Iterator[torch.Tensor]:
+        for message in receive_each(*arguments):
+            if not damaged:
+                damaged.append(message.bitwise_xor_(1))
+            yield message
 
     training = Training("exact", join(number, workers, port), check_every=0)
-    with patch.object(state_transfer_messages, "receive", damage_once), warned() as lines:
+    with patch.object(state_transfer_messages, "receive_each", damage_once), warned() as lines:
         while (t := training.relaxed.iterations) < 4:
             training.step(t, spoil(training, "weights") if t == 2 and training.rank == 1 and not damaged else 1.0)
         training.relaxed.detach()

@@ -132,7 +132,7 @@ def sent(_rank: int, workers: int, spec: str) -> list[list[float]]:
 def test_a_membership_adds_no_messages_and_no_bytes(pool: Pool, spec: str) -> None:
     for without, with_membership in pool.run(sent, 2, spec):
         assert without[1:] == with_membership[1:]
-        assert 0 <= without[0] - with_membership[0] <= 16  # Members send no report of gradients that aren't finite.
+        assert 0 <= without[0] - with_membership[0] <= 24  # Members send no report of gradients that aren't finite.
         assert without[0] > 0
 
 

@@ -3,10 +3,8 @@ interrupted."""
 
 from __future__ import annotations
 
-import itertools
 import time
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -368,11 +366,10 @@ def test_waiting_at_the_staleness_limit_counts_as_exposed(pool: Pool) -> None:
 
 
 def times_out_at_the_limit(rank: int, workers: int) -> str:
-    """Worker 1 never trains. On worker 0, a fake clock advances by more than the timeout at each reading."""
+    """Worker 1 never trains. On worker 0, each wait seems to have lasted longer than the timeout."""
     weights, optimizer, _relaxed = start(rank, LIMITED, timeout=HANG)
     until(lambda: rank == 0)
-    clock = SimpleNamespace(monotonic=itertools.count(time.monotonic(), 2 * HANG).__next__, sleep=time.sleep)
-    with patch("relaxc.worker.asynchronous.async_exchange.time", clock):
+    with patch("relaxc.comm.failure_detector.FailureDetector.seconds_since", return_value=2 * HANG):
         return refused("RX0623", lambda: [step(weights, optimizer, rank) for _ in range(10)])
 
 

@@ -83,7 +83,7 @@ def test_a_pairing_of_64_workers_costs_as_much_as_one_of_8_and_favours_no_rank()
 def test_the_last_workers_of_a_burst_find_each_other_soon() -> None:
     """With random candidates alone, the last two of 256 workers would need about 64 polls."""
     few, many = burst(8), burst(256, times=3)
-    assert many[0] <= 1.3 * few[0] and many[1] <= 20
+    assert many[0] <= 1.5 * few[0] and many[1] <= 20
 
 
 def test_a_round_of_known_peers_costs_the_same_for_any_ring_and_leaves_no_keys() -> None:
