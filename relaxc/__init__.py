@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from relaxc.integrations.ddp.wrapper import DistributedDataParallel
     from relaxc.integrations.explicit.exchange import Exchange, comm_hook
     from relaxc.integrations.trainer.callback import ElasticCallback
+    from relaxc.tools.simulate.task import SimulationTask
 
 __all__ = [
     "AttachedPlan",
@@ -32,6 +33,7 @@ __all__ = [
     "Exchange",
     "Membership",
     "Plan",
+    "SimulationTask",
     "__version__",
     "comm_hook",
     "compile",
@@ -51,6 +53,7 @@ _MODULES = {
     "Plan": "attach.plan",
     "AttachedPlan": "attach.attached_plan",
     "membership": "elastic.membership",
+    "SimulationTask": "tools.simulate.task",
 }
 
 

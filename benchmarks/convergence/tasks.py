@@ -12,7 +12,7 @@ from torch import nn
 from benchmarks.convergence.optimizers import InTurns, Together
 from benchmarks.convergence.problems import generated, images, pretrained, stress, text
 from benchmarks.convergence.problems.problem import WORKERS, Problem
-from relaxc.tools.simulate.tasks import warm_up_and_cosine
+from relaxc.tools.simulate.optimizer import warm_up_and_cosine
 
 
 @dataclass(frozen=True)

@@ -4,14 +4,13 @@ A run starts with exact steps and then changes to its plan, as a run under `rela
 batches for all specs, and evaluate the own weights of rank 0, which its script would save.
 """
 
-import copy
+import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -19,15 +18,10 @@ from torch import nn
 import relaxc
 from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
-from benchmarks.convergence.problems.problem import Problem
 from benchmarks.convergence.tasks import Task
 from benchmarks.support.workers import on_workers
-from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.reference.vectorized import Rows
-from relaxc.model.trace.module_roles import roles_of
-from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import ALONE, DDP
-from relaxc.tools.simulate.tasks import TorchOptimizer
+from relaxc.tools.simulate import simulation
 
 EXACT_STEPS = 4
 """On a slow link, `relaxc run` switches to a plan after about this many steps."""
@@ -83,7 +77,7 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def seed_batch(run: Run, worker: int, step: int) -> None:
-    torch.default_generator.manual_seed((run.seed * run.task.workers + worker + 1) * 1_000_000 + step)
+    simulation.seed_batch(run.seed, run.task.workers, worker, step)
 
 
 # --- real workers
@@ -115,52 +109,27 @@ def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> tuple[floa
 # --- the interpreter
 
 
+class _KernelSimulation(simulation.Simulation):
+    vectorized_interpreter = KernelInterpreter
+
+
 def _train_in_interpreter(run: Run, model: nn.Module) -> tuple[float, list[float]]:
-    task, named = run.task, trained_parameters(model)
-    roles = roles_of(model)
-    parameters = [
-        Parameter(number, name, tuple(p.shape), "f32", roles=roles[name])
-        for number, (name, p) in enumerate(named.items())
-    ]
-    optimizer = TorchOptimizer(task.recipe.make_optimizer, parameters, task.rate)
-    replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(run.workers)]
-
-    def start(spec: str, weights: Sequence[np.ndarray]) -> KernelInterpreter:
-        return KernelInterpreter(program_of(spec), parameters, run.workers, SEED, weights, optimizer, task.recipe.clip)
-
-    world = start(DDP, [p.detach().numpy() for p in named.values()])
-    for step in range(task.steps):
-        if step == EXACT_STEPS:
-            world = start(run.source, world.weights[0])
-        optimizer.factor = task.recipe.rate_factor(step, task.steps)
-        own = [world.rows(p.index) for p in parameters]
-        if not all(np.isfinite(rows).all() for rows in own):
-            return math.nan, []
-        gradients = []
-        for replica in replicas:
-            seed_batch(run, replica.worker, step)
-            gradients.append(replica.gradients(own))
-        with np.errstate(all="ignore"):
-            world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
-    replicas[0].load([world.rows(p.index) for p in parameters])
-    return task.problem.held_out_loss(replicas[0].model), replicas[0].batch_losses
-
-
-class _Replica:
-    """The model of one simulated worker. It has its own buffers, and gets its weights from the interpreter."""
-
-    def __init__(self, problem: Problem, model: nn.Module, worker: int) -> None:
-        self.problem, self.model, self.worker = problem, model, worker
-        self.batch_losses: list[float] = []
-        self._parameters = list(trained_parameters(model).values())
-
-    def load(self, weights: Sequence[Rows]) -> None:
-        for parameter, rows in zip(self._parameters, weights, strict=True):
-            parameter.data = torch.from_numpy(rows[self.worker]).view(parameter.shape)
-
-    def gradients(self, weights: Sequence[Rows]) -> list[np.ndarray]:
-        """Load this worker's weights, draw a batch, and return its gradients."""
-        self.load(weights)
-        loss = self.model(*self.problem.batch(self.worker, self.model))
-        self.batch_losses.append(loss.item())
-        return [gradient.numpy().ravel() for gradient in torch.autograd.grad(loss, self._parameters)]
+    """Train with the loop of `relaxc simulate`."""
+    problem, recipe, steps = run.task.problem, run.task.recipe, run.task.steps
+    task = relaxc.SimulationTask(
+        model=model,
+        # A problem's batch may depend on the model, so `loss` draws it, and gets only the rank as its batch.
+        batches=itertools.repeat,
+        loss=lambda model, rank: model(*problem.batch(rank, model)),
+        evaluate=problem.held_out_loss,
+        optimizer=lambda model: recipe.make_optimizer(trained_parameters(model)),
+        schedule=recipe.rate_factor,
+        clip=recipe.clip,
+    )
+    # With this seed, a worker that trains alone draws the batches of rank 0 among all workers.
+    seed = run.seed * run.task.workers if run.spec == ALONE else run.seed
+    training = _KernelSimulation(task, run.workers, steps, seed, run.task.rate)
+    for spec, until in (DDP, min(EXACT_STEPS, steps)), (run.source, steps):
+        for _ in training.run(program_of(spec), until):
+            pass
+    return training.evaluate([rows[0] for rows in training.weights]), training.replicas[0].batch_losses

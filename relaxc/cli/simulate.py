@@ -18,13 +18,11 @@ from relaxc.errors import UsageError
 if TYPE_CHECKING:
     from relaxc.predict.network import Network
     from relaxc.tools.simulate.curves import Curve
-    from relaxc.tools.simulate.tasks import LoadedTask
+    from relaxc.tools.simulate.simulation import Simulation
     from relaxc.tools.simulate.training import Progress, Training
 
 CHART_WIDTH = 64
 CHART_HEIGHT = 14
-COMPUTATION = 0.1
-"""The seconds of an iteration without exchange, if neither the task nor the command line gives them."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +38,7 @@ class SimulateOptions:
     against: Sequence[str]
     settings: dict[str, str]
     rate: float | None
-    computation: float | None
+    computation: float
     output: Path | None
 
 
@@ -81,7 +79,7 @@ def _check(options: SimulateOptions) -> None:
         check_output(options.output)
     if options.rate is not None and not 0 < options.rate < float("inf"):
         raise UsageError("--lr takes a number above 0")
-    if options.computation is not None and not 0 <= options.computation < float("inf"):
+    if not 0 <= options.computation < float("inf"):
         raise UsageError("--computation takes seconds from 0 up")
 
 
@@ -111,28 +109,28 @@ def _curves(
     from relaxc.model.profile import estimated_profile
     from relaxc.predict.simulator.forecast import Forecast
     from relaxc.tools.simulate.curves import Curve
-    from relaxc.tools.simulate.tasks import load_task
 
     curves = []
     for program in programs:
         source = program.spec.source
         name = " ".join(source.text.split()) if source.name == pipeline.TEXT else spec_commands.name_of(source)
-        task = load_task(options.task, workers, 0)
-        for message in (*_selector_warnings(program, task), *_optimizer_warnings(program, task)):
-            sys.stderr.write(f"warning: {name}: {message}\n")
-        runs = tuple(_train(options, program, name, workers, seed) for seed in range(options.seeds))
-        given = options.computation
-        computation = float(getattr(task.task, "computation", COMPUTATION)) if given is None else given
+        runs = []
+        for seed in range(options.seeds):
+            simulation = _simulation(options, workers, seed)
+            if seed == 0:
+                for message in (*_selector_warnings(program, simulation), *_optimizer_warnings(program, simulation)):
+                    sys.stderr.write(f"warning: {name}: {message}\n")
+            runs.append(_train(program, simulation, name if options.seeds == 1 else f"{name}, seed {seed}"))
         seconds = None
         if network is not None:
             manifest = pipeline.to_manifest(program, name)
-            profile = estimated_profile(task.parameters, computation)
+            profile = estimated_profile(simulation.parameters, options.computation)
             seconds = Forecast(manifest, profile, workers, network.per_host).seconds(network)
-        curves.append(Curve(name, runs, seconds))
+        curves.append(Curve(name, tuple(runs), seconds))
     return curves
 
 
-def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
+def _selector_warnings(program: CheckedProgram, simulation: Simulation) -> list[str]:
     """Warn as `attach` does of a statement for a role or a name that no weight of the task has."""
     from relaxc.compiler.spec import library
     from relaxc.plan.parameters import assign, warns_if_unmatched
@@ -140,35 +138,38 @@ def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     if library.is_unchanged_spec(program.spec.source):
         return []
     bodies = program.program.bodies
-    used = set(assign([body.selector for body in bodies], task.parameters))
+    used = set(assign([body.selector for body in bodies], simulation.parameters))
     unused = (body for index, body in enumerate(bodies) if index not in used and warns_if_unmatched(body.selector))
     return [f"`{body.text}` governs no weight of the task" for body in unused]
 
 
-def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
+def _optimizer_warnings(program: CheckedProgram, simulation: Simulation) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
     from relaxc.compiler.check.clauses import COMPENSATED_DELAY
     from relaxc.plan.parameters import assign
     from relaxc.plan.weight_prediction import momentum_warnings
 
-    indices = assign([body.selector for body in program.program.bodies], task.parameters)
+    indices = assign([body.selector for body in program.program.bodies], simulation.parameters)
     uses = program.spec.uses
-    optimizer = task.optimizer(None)
     return momentum_warnings(
-        optimizer.group_of(parameter)
-        for parameter, index in zip(task.parameters, indices, strict=True)
+        simulation.optimizer.group_of(parameter)
+        for parameter, index in zip(simulation.parameters, indices, strict=True)
         if index is not None and uses[index].definition.name == COMPENSATED_DELAY
     )
 
 
-def _train(options: SimulateOptions, program: CheckedProgram, name: str, workers: int, seed: int) -> Training:
-    from relaxc.tools.simulate.tasks import load_task
+def _simulation(options: SimulateOptions, workers: int, seed: int) -> Simulation:
+    from relaxc.tools.simulate.simulation import Simulation
+    from relaxc.tools.simulate.task import load_task
+
+    return Simulation(load_task(options.task, workers, seed), workers, options.iterations, seed, options.rate)
+
+
+def _train(program: CheckedProgram, simulation: Simulation, label: str) -> Training:
     from relaxc.tools.simulate.training import train
 
-    task = load_task(options.task, workers, seed)
-    label = name if options.seeds == 1 else f"{name}, seed {seed}"
-    with _progress(label, options.iterations) as progress:
-        return train(program.program, task, workers, options.iterations, seed, options.rate, progress)
+    with _progress(label, simulation.iterations) as progress:
+        return train(program.program, simulation, progress)
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from benchmarks.support.models import CONTEXT
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import ALONE
-from relaxc.tools.simulate.tasks import TorchOptimizer
+from relaxc.tools.simulate.optimizer import TorchOptimizer
 
 needs_data = pytest.mark.skipif(
     not (data.DICTIONARY.exists() and data.FASHION.exists()), reason="needs dict-gcide and dataset-fashion-mnist"

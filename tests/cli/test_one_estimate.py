@@ -12,32 +12,28 @@ from invented_efficiencies import invent
 
 from relaxc.base.units import format_seconds
 from relaxc.cli import main, model_options
+from relaxc.model.parameters import read_parameters
 from relaxc.model.profile import estimated_profile
-from relaxc.tools.simulate.tasks import load_task
+from relaxc.tools.simulate.task import load_task
 
 MODEL = """
-import numpy as np
 import torch
+
+import relaxc
 
 SHAPES = {f"w{n}": (512, 512) for n in range(6)}
 
 def model():
     return torch.nn.ParameterDict({name: torch.zeros(shape) for name, shape in SHAPES.items()})
 
-class Task:
-    computation = 0.2
-
-    def __init__(self, workers, seed):
-        pass
-
-    def weights(self):
-        return {name: np.ones(shape, np.float32) for name, shape in SHAPES.items()}
-
-    def gradient(self, worker, iteration, weights):
-        return weights
-
-    def loss(self, weights):
-        return float(weights["w0"].mean())
+def task(workers):
+    return relaxc.SimulationTask(
+        model=model(),
+        batches=lambda rank: [rank],
+        loss=lambda model, batch: model.w0.sum(),
+        evaluate=lambda model: model.w0.mean(),
+        optimizer=lambda model: torch.optim.AdamW(model.parameters()),
+    )
 """
 CLUSTER = ["--network", "1Gbps, 25ms", "--workers", "4"]
 ON = ["--model", "six_layers:model", "--computation", "0.2", *CLUSTER]
@@ -52,7 +48,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "six_layers", raising=False)
-    profile = estimated_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
+    profile = estimated_profile(read_parameters(load_task("six_layers:task", 4, 0).model).parameters, 0.2)
     monkeypatch.setattr(model_options, "profile_of", lambda *options: profile)
     invent(monkeypatch)
 
@@ -73,7 +69,9 @@ def found(pattern: str, text: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
-    simulated = run("simulate", spec, "--task", "six_layers:Task", "--iterations", "1", *CLUSTER)
+    simulated = run(
+        "simulate", spec, "--task", "six_layers:task", "--iterations", "1", "--computation", "0.2", *CLUSTER
+    )
     times = {
         "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
         "page": found("TIME an iteration", Path("page.html").read_text()),

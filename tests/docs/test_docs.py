@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import chdir
@@ -116,14 +117,13 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
 @pytest.mark.slow
 def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Path) -> None:
     page = list(blocks(ROOT / "docs" / "tutorial-spec.md"))
-    *_, algorithm = (block for block in page if block.file == "gentle.relax")
-    (command,) = (block.text.split() for block in page if block.text.startswith("relaxc simulate"))
-    save(algorithm, tmp_path / "gentle.relax")
-    with chdir(tmp_path):
-        assert status([*command[1:], "-o", "losses.json"]) == 0
+    (command,) = (shlex.split(block.text) for block in page if block.text.startswith("relaxc simulate"))
+    for block in (block for block in page if block.file in ("gentle.relax", "task.py")):
+        save(block, tmp_path / block.file)
+    run(shlex.join([*command, "-o", "losses.json"]), tmp_path)
     curves = json.loads((tmp_path / "losses.json").read_text())["curves"]
-    own, of_allreduce = (curve["seeds"][0][-1][1] for curve in curves)
-    assert own < 5 * of_allreduce
+    own, of_allreduce, without_exchange = (curve["seeds"][0][-1][1] for curve in curves)
+    assert max(own, of_allreduce) < without_exchange / 10
 
 
 @pytest.mark.slow

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import chain, product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import numpy as np
 import pytest
 import torch
 from cases import one_in, short_or_full
 
+import relaxc
 from relaxc.cli import main
 from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
-from relaxc.compiler.numerics.functions import Array
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Severity, SpecError, render_text
 
@@ -30,26 +29,16 @@ LINES = [
 ]
 
 
-class NonIidTask:
+def non_iid_task(workers: int) -> relaxc.SimulationTask:
     """Each worker has gradients for only a quarter of the weights, so the loss falls far only with an exchange."""
-
-    clip = None
-    minimum = np.linspace(-1, 1, SIZE, dtype=np.float32)
-
-    def optimizer(self, parameters: Mapping[str, torch.nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(parameters.values(), lr=0.3)
-
-    def schedule(self, iteration: int, iterations: int) -> float:
-        return 1.0
-
-    def weights(self) -> Mapping[str, Array]:
-        return {"x": np.zeros(SIZE, np.float32)}
-
-    def gradient(self, worker: int, iteration: int, weights: Mapping[str, Array]) -> Mapping[str, Array]:
-        return {"x": (weights["x"] - self.minimum) * (np.arange(SIZE) % WORKERS == worker)}
-
-    def loss(self, weights: Mapping[str, Array]) -> float:
-        return float(np.mean((weights["x"] - self.minimum) ** 2))
+    minimum = torch.linspace(-1, 1, SIZE)
+    return relaxc.SimulationTask(
+        model=torch.nn.ParameterDict({"x": torch.zeros(SIZE)}),
+        batches=lambda rank: [torch.arange(SIZE) % workers == rank],
+        loss=lambda model, is_own: (is_own * (model.x - minimum) ** 2).sum() / 2,
+        evaluate=lambda model: (model.x - minimum).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.3),
+    )
 
 
 def compiled(text: str) -> CheckedProgram:
@@ -62,10 +51,6 @@ def errors_of(text: str) -> list[Diagnostic]:
     except SpecError as refusal:
         return [each for each in refusal.diagnostics if each.severity is Severity.ERROR]
     return []
-
-
-def non_iid_task(workers: int, seed: int) -> NonIidTask:
-    return NonIidTask()
 
 
 def remaining_loss(line: str, iterations: int) -> float:

@@ -4,15 +4,11 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-import numpy as np
-import torch
-
+import relaxc
 from benchmarks.papers.swarm_sgd import task
 from benchmarks.papers.swarm_sgd.study import ASYNCHRONOUS, SEARCHES, TARGET, WORKERS, Run, time_to_target
-from benchmarks.support.data import Batch
 from relaxc.compiler import pipeline
-from relaxc.tools.simulate.tasks import Named, load_task
-from relaxc.tools.simulate.training import weights_by_iteration
+from relaxc.tools.simulate.simulation import Simulation
 
 FIRST_RATE = 0.02
 SEED = 1
@@ -23,57 +19,21 @@ Trial = tuple[float, float]
 """The steps to the target (infinity if it was not reached) and the lowest loss. A smaller tuple is better."""
 
 
-class Simulated:
-    """The task in the form that the simulator takes."""
-
-    clip = None
-
-    def __init__(self, division: str, workers: int, seed: int) -> None:
-        self.model = task.new_model(seed)
-        self.batches = [task.batches(rank, workers, division, seed) for rank in range(workers)]
-
-    def weights(self) -> Named:
-        return {name: parameter.detach().numpy().copy() for name, parameter in self.model.named_parameters()}
-
-    def optimizer(self, parameters: dict[str, torch.nn.Parameter]) -> torch.optim.Optimizer:
-        return task.new_optimizer(parameters.values(), FIRST_RATE)
-
-    def schedule(self, iteration: int, iterations: int) -> float:
-        return 1.0
-
-    def gradient(self, worker: int, iteration: int, weights: Named) -> Named:
-        stacked = {name: array[None] for name, array in weights.items()}
-        return {name: array[0] for name, array in _gradients(stacked, [next(self.batches[worker])]).items()}
-
-    def gradients(self, iteration: int, weights: Named) -> Named:
-        return _gradients(weights, [next(batches) for batches in self.batches])
-
-    def loss(self, weights: Named) -> float:
-        return task.held_out_loss(self.model, torch.from_numpy(np.concatenate(list(weights.values()), axis=None)))
-
-
-def _gradients(weights: Named, batches: list[Batch]) -> Named:
-    """Return the gradients of several workers from one backward pass. All arrays have one row for each worker."""
-    tensors = [torch.from_numpy(array).requires_grad_() for array in weights.values()]
-    first, first_bias, second, second_bias = tensors
-    pixels, labels = map(torch.stack, zip(*batches, strict=True))
-    hidden = (pixels @ first.mT + first_bias[:, None]).relu()
-    logits = hidden @ second.mT + second_bias[:, None]
-    total = torch.nn.functional.cross_entropy(logits.mT, labels) * len(batches)
-    return {name: grad.numpy() for name, grad in zip(weights, torch.autograd.grad(total, tensors), strict=True)}
-
-
-equal, divided = partial(Simulated, "equal"), partial(Simulated, "divided")  # `load_task` imports a task by its name
-
-
 def simulate(run: Run, rate: float, steps: int) -> Trial:
     """Train simulated workers until they reach the target, for at most `steps` steps."""
-    loaded = load_task(f"{__name__}:{run.data}", run.workers, SEED)
+    simulated = relaxc.SimulationTask(
+        model=task.new_model(SEED),
+        batches=lambda rank: task.batches(rank, run.workers, run.data, SEED),
+        loss=task.loss_of,
+        evaluate=lambda model: task.loss_of(model, task.images().held_out),
+        optimizer=lambda model: task.new_optimizer(model.parameters(), rate),
+    )
+    simulation = Simulation(simulated, run.workers, steps, SEED)
     program = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(run.spec), {})).program
-    losses = [loaded.loss(loaded.initial)]
-    for step, weights in enumerate(weights_by_iteration(program, loaded, run.workers, steps, SEED, rate), 1):
+    losses = [simulation.evaluate(simulation.average_weights())]
+    for step in simulation.run(program):
         if step % EVALUATE_EVERY == 0:
-            losses.append(loaded.loss([rows.mean(axis=0) for rows in weights]))
+            losses.append(simulation.evaluate(simulation.average_weights()))
             if losses[-1] <= TARGET or not math.isfinite(losses[-1]):
                 break
     return time_to_target(losses, EVALUATE_EVERY), min(losses)

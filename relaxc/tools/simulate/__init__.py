@@ -1,4 +1,4 @@
 """Implements `relaxc simulate`: trains many simulated workers in one process, and compares the loss of specs.
 
-The built-in tasks, the training loop and the charts belong here. Start with training.py.
+The built-in tasks, the training loop and the charts belong here. Start with simulation.py.
 """

@@ -2,46 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-import numpy as np
 import torch
+from torch import Tensor, nn
 
-from relaxc.compiler.numerics.functions import Array
+from relaxc.tools.simulate.task import SimulationTask
 
 SIZE = 64
+LEARNING_RATE = 0.5
 
 
-class Quadratic:
-    """Worker w has the loss 1/2 sum_i c_i (x_i - b_wi)^2 of the weights x.
+class Quadratic(nn.Module):
+    """Has the weights x, which start at 0. Its loss is 1/2 sum_i c_i (x_i - b_i)^2, for curvatures c and minima b."""
 
-    The curvatures c go from 0.1 to 1, and the minima b are normally distributed. All workers start at x = 0. `loss` is
-    the distance of the mean loss to its minimum, 1/2 sum_i c_i (x_i - mean of b_i)^2. With exact averaging and SGD
-    at the rate r, (1 - r c_i)^t of the distance from x_i to its minimum is left after t iterations.
+    def __init__(self) -> None:
+        super().__init__()
+        self.x = nn.Parameter(torch.zeros(SIZE))
+
+    def forward(self, curvatures: Tensor, minima: Tensor) -> Tensor:
+        return (curvatures * (self.x - minima) ** 2).sum() / 2
+
+
+def quadratic(workers: int) -> SimulationTask:
+    """Return a task in which each worker has its own curvatures and minima.
+
+    The curvatures must differ. With equal ones, the average of the weights would follow DDP's weights whatever the
+    workers exchange. The evaluation loss is the workers' mean loss minus its minimum. With exact averaging, each
+    iteration multiplies the distance of x_i from its optimum by 1 - LEARNING_RATE * (the mean of c_i).
     """
-
-    clip = None
-
-    def __init__(self, workers: int, seed: int) -> None:
-        self.curvatures = np.linspace(0.1, 1, SIZE).astype(np.float32)
-        self.minima = np.random.default_rng((seed, 1)).normal(size=(workers, SIZE)).astype(np.float32)
-        self.minimum = self.minima.mean(axis=0, dtype=np.float64)
-
-    def optimizer(self, parameters: Mapping[str, torch.nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(parameters.values(), lr=0.5)
-
-    def schedule(self, iteration: int, iterations: int) -> float:
-        return 1.0
-
-    def weights(self) -> Mapping[str, Array]:
-        return {"x": np.zeros(SIZE, np.float32)}
-
-    def gradient(self, worker: int, iteration: int, weights: Mapping[str, Array]) -> Mapping[str, Array]:
-        return {"x": self.curvatures * (weights["x"] - self.minima[worker])}
-
-    def gradients(self, iteration: int, weights: Mapping[str, Array]) -> Mapping[str, Array]:
-        return {"x": self.curvatures * (weights["x"] - self.minima)}
-
-    def loss(self, weights: Mapping[str, Array]) -> float:
-        distance = weights["x"].astype(np.float64) - self.minimum
-        return float(0.5 * (self.curvatures * distance * distance).sum())
+    curvatures = torch.linspace(0.1, 1, SIZE) * torch.empty(workers, SIZE).uniform_(0.2, 1.8)
+    minima = torch.randn(workers, SIZE)
+    optimum = (curvatures * minima).sum(0) / curvatures.sum(0)
+    return SimulationTask(
+        model=Quadratic(),
+        batches=lambda rank: [(curvatures[rank], minima[rank])],
+        loss=lambda model, batch: model(*batch),
+        evaluate=lambda model: model(curvatures.mean(0), optimum),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=LEARNING_RATE),
+    )

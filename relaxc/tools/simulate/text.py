@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from relaxc.compiler.numerics.functions import Array
-from relaxc.model.trace.module_roles import roles_of
+from relaxc.tools.simulate.optimizer import warm_up_and_cosine
+from relaxc.tools.simulate.task import SimulationTask
 from relaxc.tools.simulate.transformer import CharTransformer, Size
 
 SIZE = Size(context=32, width=48, layers=2)
+LEARNING_RATE = 0.006
 BATCH = 8
 """The number of sequences in the batch of one worker."""
 HELD_OUT = 128
@@ -66,37 +66,37 @@ def _texts() -> tuple[Tensor, Tensor]:
     return as_tensor(train), as_tensor(held_out)
 
 
-class Text:
-    """A transformer that trains with the default optimizer, schedule and clipping.
+def text(workers: int) -> SimulationTask:
+    """Return a task that trains as language models commonly do: with AdamW, warm-up, cosine decay and clipping.
 
-    All workers draw their batches from the same text. `loss` is the cross-entropy on held-out files, in nats per
-    character.
+    All workers draw their batches from the same text. The evaluation loss is the cross-entropy on held-out files, in
+    nats per character.
     """
+    train, held_out = _texts()
 
-    def __init__(self, workers: int, seed: int) -> None:
-        self._seed = seed
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            self._model = CharTransformer(SIZE)
-        self.roles = roles_of(self._model)
-        self._train, held_out = _texts()
-        self._held_out = held_out_batch(held_out, SIZE.context, HELD_OUT)
+    def batches(rank: int) -> Iterator[Batch]:
+        while True:
+            yield sequences_at(train, torch.randint(len(train) - SIZE.context - 1, (BATCH,)), SIZE.context)
 
-    def weights(self) -> Mapping[str, Array]:
-        return {name: parameter.detach().numpy() for name, parameter in self._model.named_parameters()}
+    return SimulationTask(
+        model=CharTransformer(SIZE),
+        batches=batches,
+        loss=_cross_entropy,
+        evaluate=lambda model: _cross_entropy(model, held_out_batch(held_out, SIZE.context, HELD_OUT)),
+        optimizer=_adamw,
+        schedule=warm_up_and_cosine,
+        clip=1.0,
+    )
 
-    def gradient(self, worker: int, iteration: int, weights: Mapping[str, Array]) -> Mapping[str, Array]:
-        random = np.random.default_rng((self._seed, worker, iteration))
-        starts = torch.from_numpy(random.integers(len(self._train) - SIZE.context - 1, size=BATCH))
-        tensors = {name: torch.tensor(array, requires_grad=True) for name, array in weights.items()}
-        loss = self._loss(tensors, sequences_at(self._train, starts, SIZE.context))
-        gradients = torch.autograd.grad(loss, list(tensors.values()))
-        return {name: gradient.numpy() for name, gradient in zip(tensors, gradients, strict=True)}
 
-    def loss(self, weights: Mapping[str, Array]) -> float:
-        return self._loss({name: torch.tensor(array) for name, array in weights.items()}, self._held_out).item()
+def _cross_entropy(model: nn.Module, batch: Batch) -> Tensor:
+    inputs, targets = batch
+    return nn.functional.cross_entropy(model(inputs).flatten(0, 1), targets.flatten())
 
-    def _loss(self, weights: dict[str, Tensor], batch: Batch) -> Tensor:
-        inputs, targets = batch
-        logits = torch.func.functional_call(self._model, weights, (inputs,))
-        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
+
+def _adamw(model: nn.Module) -> torch.optim.Optimizer:
+    groups = [
+        {"params": [p for p in model.parameters() if p.ndim >= 2], "weight_decay": 0.1},
+        {"params": [p for p in model.parameters() if p.ndim < 2], "weight_decay": 0.0},
+    ]
+    return torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.95))

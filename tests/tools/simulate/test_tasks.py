@@ -1,152 +1,172 @@
-"""The built-in tasks, tasks of users, and the errors for invalid ones."""
+"""Tasks of users: ordinary models train as under DDP, and an invalid task gets an error."""
 
 from __future__ import annotations
 
+import copy
+import json
 import re
+import sys
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
+import relaxc
 from relaxc.cli import main
-from relaxc.errors import ModelError, UsageError
-from relaxc.tools.simulate.quadratic import Quadratic
-from relaxc.tools.simulate.tasks import load_task
+from relaxc.compiler import pipeline
+from relaxc.errors import UsageError
+from relaxc.tools.simulate.simulation import Simulation
+from relaxc.tools.simulate.task import load_task
+
+WORKERS, ITERATIONS = 2, 7
 
 
-def test_batched_gradients_equal_those_of_each_worker() -> None:
-    task = load_task("quadratic", 3, 5)
-    draw = np.random.default_rng(0)
-    weights = [draw.normal(size=(3, p.elements)).astype(np.float32) for p in task.parameters]
-    at_once = task.gradients(2, weights)
-    for worker in range(3):
-        alone = task.gradient(worker, 2, [rows[worker] for rows in weights])
-        for rows, row in zip(at_once, alone, strict=True):
-            np.testing.assert_allclose(rows[worker], row, rtol=1e-5, atol=1e-6)
+def simulated(task: relaxc.SimulationTask, spec: str = "allreduce") -> Simulation:
+    simulation = Simulation(task, WORKERS, ITERATIONS)
+    list(simulation.run(pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {})).program))
+    return simulation
 
 
-def test_the_text_task_has_other_batches_for_each_worker_and_iteration() -> None:
-    task = load_task("text", 2, 0)
-    first, again, *others = (task.gradient(*at, task.initial)[-1] for at in [(0, 0), (0, 0), (1, 0), (0, 1)])
-    assert np.array_equal(first, again) and not any(np.allclose(first, other) for other in others)
+def regression(model: nn.Module, dtype: torch.dtype = torch.float32) -> relaxc.SimulationTask:
+    """Return a task whose epochs have three batches."""
+    x, y = torch.randn(WORKERS, 12, 4, dtype=dtype), torch.randn(WORKERS, 12, 1, dtype=dtype)
+    return relaxc.SimulationTask(
+        model=model.to(dtype),
+        batches=lambda rank: DataLoader(TensorDataset(x[rank], y[rank]), batch_size=4),
+        loss=lambda model, batch: nn.functional.mse_loss(model(batch[0]), batch[1]),
+        evaluate=lambda model: nn.functional.mse_loss(model(x[0]), y[0]),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5),
+    )
+
+
+def trained_as_by_ddp(task: relaxc.SimulationTask) -> nn.Module:
+    """Return the model of rank 0, after steps with the mean of the workers' gradients."""
+    models = [copy.deepcopy(task.model) for _ in range(WORKERS)]
+    optimizers = [task.optimizer(model) for model in models]
+    for iteration in range(ITERATIONS):
+        for rank, model in enumerate(models):
+            model.zero_grad()
+            task.loss(model, list(task.batches(rank))[iteration % 3]).backward()
+        for copies in zip(*(model.parameters() for model in models), strict=True):
+            if copies[0].grad is not None:
+                mean = sum(each.grad for each in copies) / WORKERS
+                for each in copies:
+                    each.grad = mean.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    return models[0]
+
+
+@pytest.mark.parametrize(
+    ("dtype", "tolerance"), [(torch.float32, 1e-5), (torch.float64, 1e-12), (torch.bfloat16, 0.05)]
+)
+def test_a_model_with_buffers_and_tied_frozen_and_unused_parameters_trains_as_under_ddp(
+    dtype: torch.dtype, tolerance: float
+) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1))
+    model[2].weight = model[0].weight
+    model[4].bias.requires_grad_(False)
+    model.unused = nn.Parameter(torch.ones(3))
+    task = regression(model, dtype)
+    initial = copy.deepcopy(model.state_dict())
+    simulation = simulated(task)
+    expected = task.evaluate(trained_as_by_ddp(task).eval()).item()
+    assert simulation.evaluate(simulation.average_weights()) == pytest.approx(expected, rel=tolerance)
+    torch.testing.assert_close(model.state_dict(), initial, rtol=0, atol=0)
+
+
+def test_each_worker_and_iteration_has_its_own_random_numbers_which_are_equal_for_all_specs() -> None:
+    def drawn(spec: str) -> list[float]:
+        numbers: list[float] = []
+
+        def loss(model: nn.Module, batch: Any) -> torch.Tensor:
+            numbers.append(torch.rand(()).item())
+            return model(batch[0]).sum()
+
+        simulated(replace(regression(nn.Linear(4, 1)), loss=loss), spec)
+        return sorted(numbers)
+
+    assert drawn("allreduce") == drawn("adpsgd")
+    assert len(set(drawn("allreduce"))) == WORKERS * ITERATIONS
+
+
+def test_an_evaluation_does_not_change_the_training() -> None:
+    task = regression(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(), nn.Linear(4, 1)))
+    simulation = Simulation(task, WORKERS, ITERATIONS)
+    for _ in simulation.run(pipeline.to_checked(pipeline.to_spec(pipeline.read_spec("local_sgd"), {})).program):
+        simulation.evaluate(simulation.average_weights())
+    assert all(map(np.array_equal, simulation.weights, simulated(task, "local_sgd").weights))
 
 
 def test_the_weights_of_the_text_task_have_roles() -> None:
-    embeddings = [p.name for p in load_task("text", 2, 0).parameters if "embedding" in p.roles]
-    assert embeddings == ["embed.weight", "position.weight"]
-
-
-def test_a_task_trains_with_adamw_a_schedule_and_clipping_by_default() -> None:
-    task = load_task("text", 2, 0)
-    matrix = next(p for p in task.parameters if len(p.shape) == 2)
-    assert task.optimizer(None).number(0, matrix, "weight_decay") == 0.1 and task.max_norm == 1
-    assert [task.rate_factor(n, 100) for n in (0, 9, 55, 100)] == pytest.approx([0.1, 1, 0.525, 0.05])
-
-
-def test_the_quadratic_has_its_declared_minimum() -> None:
-    task = Quadratic(4, 3)
-    x = {"x": np.tile(task.minimum.astype(np.float32), (4, 1))}
-    assert np.abs(task.gradients(0, x)["x"].mean(axis=0)).max() < 1e-6
-    assert task.loss({"x": task.minimum}) == 0 and task.loss(dict(task.weights())) > 0
+    parameters = Simulation(load_task("text", 2, 0), 2, 1).parameters
+    assert [p.name for p in parameters if "embedding" in p.roles] == ["embed.weight", "position.weight"]
 
 
 MODULE = """
-import numpy as np
-class Task:
-    def __init__(self, workers, seed): pass
-    def weights(self): return {"w": np.zeros(3, np.float32)}
-    def gradient(self, worker, iteration, weights): return {"w": weights["w"] - worker}
-    def loss(self, weights): return float((weights["w"] ** 2).sum())
-class Raises(Task):
-    def __init__(self, workers, seed):
-        raise RuntimeError("no data")
-class Lossless:
-    def __init__(self, workers, seed): pass
-    def weights(self): return {}
-    def gradient(self, worker, iteration, weights): return {}
-class Empty(Task):
-    def weights(self): return {}
-class Whole(Task):
-    def weights(self): return {"w": np.zeros(3, np.int64)}
-class Misshapen(Task):
-    def gradient(self, worker, iteration, weights): return {"w": np.zeros(4)}
-class Absent(Task):
-    def gradient(self, worker, iteration, weights): return {}
-class Fails(Task):
-    def gradient(self, worker, iteration, weights):
-        return weights["v"]
-class Wordy(Task):
-    def loss(self, weights): return "low"
-class Leaves(Task):
-    def loss(self, weights): raise SystemExit(0)
-class WithoutOptimizer(Task):
-    def optimizer(self, parameters): return None
-class NegativeClip(Task):
-    clip = -1
+import torch, relaxc
+model = torch.nn.Linear(3, 1)
+def task(workers):
+    given = dict(
+        model=model,
+        batches=lambda rank: [torch.ones(3)],
+        loss=lambda model, batch: model(batch).square().sum(),
+        evaluate=lambda model: model(torch.ones(3)).square(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1),
+    )
+    CHANGE
+    return relaxc.SimulationTask(**given)
 """
 
 
-@pytest.fixture
-def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    (tmp_path / "tasks_of_a_user.py").write_text(MODULE)
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
-    return "tasks_of_a_user"
+    monkeypatch.delitem(sys.modules, "mine", raising=False)
 
 
-def test_a_task_of_a_user(module: str) -> None:
-    task = load_task(f"{module}:Task", 2, 0)
-    assert [(p.name, p.shape, p.dtype) for p in task.parameters] == [("w", (3,), "f32")]
-    (grads,) = task.gradients(0, [np.ones((2, 3), np.float32)])
-    assert grads.tolist() == [[1, 1, 1], [0, 0, 0]]
-    assert task.loss([np.full(3, 2.0)]) == 12.0
+def status(change: str = "pass", *options: str) -> int:
+    Path("mine.py").write_text(MODULE.replace("CHANGE", change))
+    return main.status(["simulate", "allreduce", "--task=mine:task", "--workers=2", "--iterations=9", *options])
+
+
+def test_a_task_from_a_file_of_the_user_trains_from_the_same_weights_with_each_spec() -> None:
+    assert status("pass", "--against=local_sgd", "--output=out.json") == 0
+    one, other = ([loss for _, loss, _ in c["seeds"][0]] for c in json.loads(Path("out.json").read_text())["curves"])
+    assert one[0] == other[0] > 100 * one[-1]
 
 
 @pytest.mark.parametrize(
-    ("name", "code", "said"),
+    ("change", "code", "said"),
     [
-        ("Raises", "RX0451", r"RuntimeError: no data \(.*tasks_of_a_user.py:10\)"),
-        ("Nothing", "RX0451", "has no attribute 'Nothing'"),
-        ("Lossless", "RX0451", r"without loss\(\)"),
-        ("Empty", "RX0452", "has no weights"),
-        ("Whole", "RX0452", "w of .* is of int64"),
+        ("raise RuntimeError('no data')", "RX0451", r"RuntimeError: no data \(.*mine.py:12\)"),
+        ("raise SystemExit(0)", "RX0451", "mine:task failed: SystemExit"),
+        ("del given['loss']", "RX0451", "missing 1 required keyword-only argument: 'loss'"),
+        ("return model", "RX0452", "mine:task returned a Linear"),
+        ("given['model'] = torch.nn.Linear", "RX0452", "`model` is a type"),
+        ("given['clip'] = -1", "RX0452", "`clip` is -1"),
+        ("model.requires_grad_(False)", "RX0402", "no parameter that requires a gradient"),
+        ("model.cached = 2 * model.weight", "RX0451", "copying the task's model failed"),
+        ("given['batches'] = [torch.ones(3)]", "RX0451", "`batches` failed: TypeError"),
+        ("given['batches'] = lambda rank: [torch.ones(3)] * rank", "RX0452", "no batch for rank 0"),
+        ("given['loss'] = lambda own, batch: own(batch) * batch", "RX0451", "`loss` failed: .* only for scalar"),
+        ("given['loss'] = lambda own, batch: model(batch)", "RX0452", "doesn't depend on the worker's model"),
+        ("given['evaluate'] = lambda own: 'low'", "RX0451", "`evaluate` failed: ValueError"),
+        ("given['schedule'] = lambda iteration: 1", "RX0451", "`schedule` failed: TypeError"),
+        ("given['optimizer'] = lambda own: torch.optim.SGD(model.parameters())", "RX0452", "no optimizer for weight"),
     ],
 )
-def test_invalid_tasks(module: str, name: str, code: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["simulate", "allreduce", "--task", f"{module}:{name}", "--workers", "2"]) == 1
+def test_invalid_tasks(change: str, code: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(change) == 1
     error = capsys.readouterr().err
     assert f"error[{code}]: " in error and re.search(said, error) and "\n  = help: " in error
-
-
-@pytest.mark.parametrize(
-    ("name", "code", "said"),
-    [
-        ("Misshapen", "RX0452", r"no gradient of w, but one of shape \(4,\)"),
-        ("Absent", "RX0452", "no gradient of w, but none"),
-        ("Fails", "RX0451", r"KeyError: 'v' \(.*tasks_of_a_user.py:25\)"),
-    ],
-)
-def test_invalid_gradients(module: str, name: str, code: str, said: str) -> None:
-    task = load_task(f"{module}:{name}", 2, 0)
-    with pytest.raises(ModelError, match=said) as caught:
-        task.gradients(0, [np.zeros((2, 3), np.float32)])
-    assert caught.value.code == code
-
-
-@pytest.mark.parametrize(
-    ("name", "code", "said"),
-    [("Wordy", "RX0452", "gave a str, not a number"), ("Leaves", "RX0451", "loss of .* failed: SystemExit")],
-)
-def test_invalid_losses(module: str, name: str, code: str, said: str) -> None:
-    with pytest.raises(ModelError, match=said) as caught:
-        load_task(f"{module}:{name}", 2, 0).loss([np.zeros(3, np.float32)])
-    assert caught.value.code == code
-
-
-def test_invalid_training_settings(module: str) -> None:
-    with pytest.raises(ModelError, match=r"RX0452.*no optimizer for w"):
-        load_task(f"{module}:WithoutOptimizer", 2, 0).optimizer(None)
-    with pytest.raises(ModelError, match=r"RX0452.*clip of .* is -1"):
-        _ = load_task(f"{module}:NegativeClip", 2, 0).max_norm
 
 
 def test_invalid_task_names() -> None:

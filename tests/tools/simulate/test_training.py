@@ -16,9 +16,10 @@ from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.simulate.curves import Curve, check_output, conclusions, encode
-from relaxc.tools.simulate.quadratic import Quadratic
-from relaxc.tools.simulate.tasks import load_task
-from relaxc.tools.simulate.training import LossPoint, Training, order_of_iterations, train
+from relaxc.tools.simulate.quadratic import LEARNING_RATE
+from relaxc.tools.simulate.simulation import Simulation, order_of_iterations
+from relaxc.tools.simulate.task import BUILT_IN, load_task
+from relaxc.tools.simulate.training import LossPoint, Training, train
 
 EXACT = "relax gradients"
 RING = "relax weights { topology = ring }"
@@ -29,27 +30,34 @@ def typed(text: str) -> CheckedProgram:
     return pipeline.to_checked(pipeline.to_spec(Source("t.relax", text), {}))
 
 
-def trained(text: str, workers: int = 4, iterations: int = 40, **given: Any) -> Training:
-    task = load_task("quadratic", workers, 0)
-    return train(typed(text).program, task, workers, iterations, 0, **given)
+def trained(text: str, workers: int = 4, iterations: int = 40, rate: float | None = None, **given: Any) -> Training:
+    simulation = Simulation(load_task("quadratic", workers, 0), workers, iterations, rate=rate)
+    return train(typed(text).program, simulation, **given)
+
+
+def curvatures_and_minima() -> Any:
+    """Return two arrays of the quadratic task, each with a row for each of four workers."""
+    batches = [next(iter(load_task("quadratic", 4, 0).batches(rank))) for rank in range(4)]
+    return np.array(batches, np.float64).swapaxes(0, 1)
 
 
 def test_exact_averaging_follows_the_closed_form() -> None:
-    task, rate = Quadratic(4, 0), 0.5
+    curvatures, minima = curvatures_and_minima()
+    mean, optimum = curvatures.mean(0), np.average(minima, 0, curvatures)
     for look in trained(EXACT):
-        left = (1 - rate * task.curvatures.astype(np.float64)) ** look.iterations * task.minimum
-        assert look.loss == pytest.approx(0.5 * (task.curvatures * left * left).sum(), rel=1e-3, abs=1e-9)
+        left = (1 - LEARNING_RATE * mean) ** look.iterations * optimum
+        assert look.loss == pytest.approx(0.5 * (mean * left * left).sum(), rel=1e-3, abs=1e-9)
         assert look.spread == 0
 
 
 def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
     """x = W (x - r c (x - b)), dpsgd's step and mix, solved for each element."""
-    task, rate = Quadratic(4, 0), 0.5
+    curvatures, minima = curvatures_and_minima()
     matrix = np.array([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]) / 3
     last = trained(RING, iterations=400)[-1]
     fixed = []
-    for c, b in zip(task.curvatures.astype(np.float64), task.minima.T.astype(np.float64), strict=True):
-        fixed.append(np.linalg.solve(np.eye(4) - matrix * (1 - rate * c), rate * c * matrix @ b))
+    for c, b in zip(curvatures.T, minima.T, strict=True):
+        fixed.append(np.linalg.solve(np.eye(4) - matrix * (1 - LEARNING_RATE * c), LEARNING_RATE * matrix @ (c * b)))
     x = np.array(fixed)
     assert last.spread == pytest.approx(np.sqrt(((x - x.mean(axis=1, keepdims=True)) ** 2).mean()), rel=1e-3)
 
@@ -57,9 +65,27 @@ def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
 @pytest.mark.parametrize("text", [EXACT, "relax gradients { compress = quadratic }", RING])
 def test_a_thousand_workers(text: str) -> None:
     """The loss falls with every spec, and only the workers of a ring end with different weights."""
-    looks = trained(text, workers=1024, iterations=12)
+    looks = trained(text, workers=1024, iterations=3)
     assert looks[-1].loss < looks[0].loss / 4
     assert (looks[-1].spread == 0) == (text != RING)
+
+
+WITHOUT_EXCHANGE = {
+    "quadratic": (("--workers", 8, "--iterations", 50), 10),
+    "text": (("--workers", 4), 1.05),
+}
+"""For each task, its options and a lower bound for the ratio of the loss without exchanges to the loss of allreduce."""
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("task", [pytest.param(t, marks=[pytest.mark.slow] * (t == "text")) for t in BUILT_IN])
+def test_workers_that_never_communicate_do_clearly_worse_than_allreduce(task: str, tmp_path: Path) -> None:
+    options, ratio = WITHOUT_EXCHANGE[task]
+    output = tmp_path / "out.json"
+    never = "relax weights { every = 1000 }"
+    assert status(never, "--task", task, *options, "--against", "allreduce", "-o", output) == 0
+    alone, together = (curve["seeds"][0][-1][1] for curve in json.loads(output.read_text())["curves"])
+    assert alone > ratio * together
 
 
 def test_progress_is_reported() -> None:
@@ -69,9 +95,7 @@ def test_progress_is_reported() -> None:
 
 
 def test_a_rate_too_large_ends_early() -> None:
-    task = load_task("quadratic", 2, 0)
-    with np.errstate(all="ignore"):
-        training = train(typed(EXACT).program, task, 2, 2000, 0, rate=50.0)
+    training = trained(EXACT, workers=2, iterations=2000, rate=50.0)
     assert not math.isfinite(training[-1].loss) and training[-1].iterations < 2000
 
 

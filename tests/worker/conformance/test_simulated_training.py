@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -14,11 +13,9 @@ from verified_programs import to_program
 
 import relaxc
 from relaxc.compiler import pipeline
-from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.plan.parameters import Parameter
-from relaxc.tools.simulate.tasks import LoadedTask, warm_up_and_cosine
-from relaxc.tools.simulate.training import weights_by_iteration
+from relaxc.tools.simulate.optimizer import warm_up_and_cosine
+from relaxc.tools.simulate.simulation import Simulation
 
 pytestmark = pytest.mark.slow
 
@@ -42,53 +39,30 @@ CASES = {
     ),
     "an optimizer that is not elementwise": ("relax weights { topology = ring, every = 2 }", "adafactor"),
 }
-
-
-class Targets:
-    """The gradients point away from random targets. Their norm is above `clip` in some iterations only."""
-
-    clip = 1.0
-
-    def __init__(self, optimizer: str) -> None:
-        self.make_optimizer: Any = OPTIMIZERS[optimizer]
-
-    def optimizer(self, parameters: Mapping[str, torch.nn.Parameter]) -> Any:
-        return self.make_optimizer(parameters.values())
-
-    def weights(self) -> dict[str, Any]:
-        return {name: np.ones(shape, np.float32) for name, shape in SHAPES.items()}
-
-    def gradient(self, worker: int, iteration: int, weights: Mapping[str, Any]) -> dict[str, Any]:
-        random, size = np.random.default_rng((worker, iteration)), 5.0 ** ((worker + iteration) % 3 - 2)
-        return {name: (size * (w - random.normal(size=w.shape))).astype(np.float32) for name, w in weights.items()}
-
-    def loss(self, weights: Mapping[str, Any]) -> float:
-        return 0.0
+CLIP = 1.0
 
 
 class Model(torch.nn.Module):
-    """Its gradients are those of the task."""
+    """Its gradients point away from random targets. Their norm is above CLIP in some iterations only."""
 
-    def __init__(self, task: Targets) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.task = task
-        for name, array in task.weights().items():
-            self.register_parameter(name, torch.nn.Parameter(torch.from_numpy(array)))
+        for name, shape in SHAPES.items():
+            self.register_parameter(name, torch.nn.Parameter(torch.ones(shape)))
 
     def forward(self, rank: int, iteration: int) -> Any:
-        gradients = self.task.gradient(rank, iteration, {n: p.detach().numpy() for n, p in self.named_parameters()})
-        return sum((p * torch.from_numpy(gradients[name])).sum() for name, p in self.named_parameters())
+        random, size = np.random.default_rng((rank, iteration)), 5.0 ** ((rank + iteration) % 3 - 2)
+        return sum(size * (p - torch.tensor(random.normal(size=p.shape))).square().sum() / 2 for p in self.parameters())
 
 
 def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
-    task = Targets(optimizer_name)
-    model = Model(task)
-    optimizer = task.optimizer(dict(model.named_parameters()))
+    model = Model()
+    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: warm_up_and_cosine(n, ITERATIONS))
     relaxed = relaxc.compile(spec, model=model).attach(model, optimizer)
     for iteration in range(ITERATIONS):
         model(rank, iteration).backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), task.clip)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
@@ -97,18 +71,24 @@ def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
     return weights
 
 
-def simulated(spec: str, task: Targets) -> Any:
-    parameters = tuple(Parameter(n, name, shape, "f32") for n, (name, shape) in enumerate(SHAPES.items()))
-    loaded = LoadedTask(task, "targets", parameters, tuple(array.ravel() for array in task.weights().values()))
-    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
-    *_, last = weights_by_iteration(program, loaded, WORKERS, ITERATIONS, SEED)
-    return np.concatenate(last, axis=1)
+def simulated(spec: str, optimizer_name: str, clip: float | None) -> Any:
+    task = relaxc.SimulationTask(
+        model=Model(),
+        batches=lambda rank: [(rank, iteration) for iteration in range(ITERATIONS)],
+        loss=lambda model, batch: model(*batch),
+        evaluate=lambda model: 0.0,
+        optimizer=lambda model: OPTIMIZERS[optimizer_name](model.parameters()),
+        schedule=warm_up_and_cosine,
+        clip=clip,
+    )
+    simulation = Simulation(task, WORKERS, ITERATIONS)
+    list(simulation.run(to_program(pipeline.to_spec(Source("spec", spec), {}))))
+    return np.concatenate(simulation.weights, axis=1)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_simulated_workers_end_with_the_weights_of_real_ones(pool: Pool, case: str) -> None:
     spec, optimizer = CASES[case]
-    real, task = np.stack(pool.run(train, WORKERS, spec, optimizer)), Targets(optimizer)
-    np.testing.assert_allclose(simulated(spec, task), real, atol=1e-5)
-    task.clip = 1e9
-    assert np.abs(simulated(spec, task) - real).max() > 1e-3, "clipping must matter in this training"
+    real = np.stack(pool.run(train, WORKERS, spec, optimizer))
+    np.testing.assert_allclose(simulated(spec, optimizer, CLIP), real, atol=1e-5)
+    assert np.abs(simulated(spec, optimizer, None) - real).max() > 1e-3, "clipping must matter in this training"

@@ -1,0 +1,167 @@
+"""The training loop of simulated workers. `relaxc simulate` and the convergence benchmark both use it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import nn
+
+from relaxc.compiler.analysis.summary import async_blocks_of
+from relaxc.compiler.codegen.plan import SEED
+from relaxc.compiler.ir.program import Program, exchanges
+from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.reference.async_schedule import FixedDelay
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.replay import Workers
+from relaxc.compiler.reference.vectorized import Rows, VectorizedInterpreter, runs_in_lockstep
+from relaxc.errors import ModelError
+from relaxc.model.parameters import read_parameters
+from relaxc.tools.simulate.optimizer import TorchOptimizer
+from relaxc.tools.simulate.replica import Replica, as_array, copy_with
+from relaxc.tools.simulate.task import SimulationTask, user_code
+
+SLOWEST, FASTEST = 1.3, 0.7
+"""The iteration times of workers that are not in lockstep, as multiples of the mean time."""
+VARIATION = 0.1
+"""How much these times vary, as a part of the mean time."""
+
+
+class Simulation:
+    """Trains a task on simulated workers: torch computes their gradients, and an interpreter runs the spec.
+
+    Args:
+        task: What to train.
+        workers: The number of workers.
+        iterations: The length of the whole training, for the task's schedule.
+        seed: Selects the batches, and the speeds of asynchronous workers.
+        rate: A learning rate that replaces the task's, or None.
+
+    Attributes:
+        weights: For each trained parameter, an array of shape (workers, elements).
+        done: The number of finished iterations.
+
+    Raises:
+        ModelError: (RX04) No plan can serve the model, or the task is invalid. The methods raise it too.
+    """
+
+    vectorized_interpreter = VectorizedInterpreter
+    """The class that runs programs without asynchronous exchanges."""
+
+    def __init__(
+        self, task: SimulationTask, workers: int, iterations: int, seed: int = 0, rate: float | None = None
+    ) -> None:
+        described = read_parameters(task.model)
+        if (device := described.tensors[0].device).type != "cpu":
+            raise ModelError("RX0452", f"the task's model is on {device}", "keep the model and its batches on the CPU")
+        self._task, self._workers, self._seed = task, workers, seed
+        self.iterations = iterations
+        self.parameters = described.parameters
+        self.weights = [np.tile(as_array(tensor), (workers, 1)) for tensor in described.tensors]
+        self.done = 0
+        self.replicas = [Replica(task, rank) for rank in range(workers)]
+        self.optimizer = TorchOptimizer(self._make_optimizer, self.parameters, rate)
+
+    def run(self, program: Program, until: int | None = None) -> Iterator[int]:
+        """Train with `program` until this many iterations are done (default: all). Yield `done` after each one.
+
+        All workers start from the weights of rank 0, as after `attach`. The optimizer's state carries over from an
+        earlier call. The training ends early if a weight is not finite.
+        """
+        iterations = range(self.done, self.iterations if until is None else until)
+        if runs_in_lockstep(program):
+            loop = self._vectorized
+        else:
+            loop = self._at_own_speed if _all_asynchronous(program) else self._in_lockstep
+        for weights in loop(program, [rows[0] for rows in self.weights], iterations):
+            self.weights, self.done = weights, self.done + 1
+            yield self.done
+            if not _are_finite(weights):
+                return
+
+    def evaluate(self, weights: Sequence[Array]) -> float:
+        """Return the task's evaluation loss at `weights`, a flat array for each parameter. NaN if one is not finite."""
+        return self.replicas[0].evaluate(weights) if _are_finite(weights) else math.nan
+
+    def average_weights(self) -> list[Array]:
+        """Return the mean of the workers' weights, a flat array for each parameter."""
+        with np.errstate(all="ignore"):
+            return [rows.mean(axis=0, dtype=np.float64).astype(rows.dtype) for rows in self.weights]
+
+    def _vectorized(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
+        """Run a program without asynchronous exchanges."""
+        world = self.vectorized_interpreter(
+            program, self.parameters, self._workers, SEED, initial, self.optimizer, self._task.clip
+        )
+        for iteration in iterations:
+            own = zip(*(world.rows(p.index) for p in self.parameters), strict=True)
+            gradients = [self._begin_iteration(rank, iteration, weights) for rank, weights in enumerate(own)]
+            with np.errstate(all="ignore"):
+                world.advance(_stacked(gradients))
+            yield [world.rows(p.index) for p in self.parameters]
+
+    def _in_lockstep(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
+        """Run a program with both synchronous and asynchronous exchanges. The latter arrive one iteration later."""
+        clip = self._task.clip
+        world = Interpreter(program, self.parameters, self._workers, SEED, initial, self.optimizer, max_norm=clip)
+        for iteration in iterations:
+            gradients = [self._begin_iteration(rank, iteration, weights) for rank, weights in enumerate(world.weights)]
+            with np.errstate(all="ignore"):
+                world.iterate(gradients)
+            yield _stacked(world.weights)
+
+    def _at_own_speed(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
+        """Run workers at different speeds. Yield their weights whenever they have made one iteration on average.
+
+        A result is applied in the second iteration after its exchange started.
+        """
+        workers, clip = self._workers, self._task.clip
+        world = Workers(program, self.parameters, workers, FixedDelay(delay=2), SEED, initial, self.optimizer, clip)
+        for count, rank in enumerate(order_of_iterations(workers, len(iterations), self._seed), 1):
+            gradients = self._begin_iteration(rank, iterations[world.iterations(rank)], world.weights(rank))
+            with np.errstate(all="ignore"):
+                world.advance(rank, gradients)
+            if count % workers == 0:
+                yield _stacked([world.weights(each) for each in range(workers)])
+
+    def _begin_iteration(self, rank: int, iteration: int, weights: Sequence[Array]) -> list[Array]:
+        """Set the learning rate of a worker's iteration, and return the gradients of its batch."""
+        help = "pass a function that takes the iteration and the number of iterations, and returns a number"
+        with user_code("the task's `schedule`", help):
+            self.optimizer.factor = float(self._task.schedule(iteration, self.iterations))
+        seed_batch(self._seed, self._workers, rank, iteration)
+        return self.replicas[rank].gradients(weights)
+
+    def _make_optimizer(self, parameters: Mapping[str, nn.Parameter]) -> torch.optim.Optimizer:
+        with user_code("the task's `optimizer`", "pass a function that takes a model, and returns its optimizer"):
+            return self._task.optimizer(copy_with(self._task.model, parameters.values()))
+
+
+def seed_batch(seed: int, workers: int, rank: int, iteration: int) -> None:
+    """Seed torch for one iteration of one worker, so that its random numbers don't depend on the spec."""
+    torch.default_generator.manual_seed((seed * workers + rank + 1) * 1_000_000 + iteration)
+
+
+def _stacked(by_worker: Sequence[Sequence[Array]]) -> list[Rows]:
+    """Turn arrays by worker and parameter into an array for each parameter, with a row for each worker."""
+    return [np.stack(rows) for rows in zip(*by_worker, strict=True)]
+
+
+def _are_finite(arrays: Sequence[Array]) -> bool:
+    return all(np.isfinite(array).all() for array in arrays)
+
+
+def order_of_iterations(workers: int, iterations: int, seed: int) -> list[int]:
+    """Return the worker of each iteration, in the order in which the iterations end."""
+    draw = np.random.default_rng((seed, 4))
+    mean_times = np.linspace(FASTEST, SLOWEST, workers) if workers > 1 else np.ones(1)
+    times = mean_times[:, None] * draw.uniform(1 - VARIATION, 1 + VARIATION, (workers, iterations))
+    order = np.argsort(np.cumsum(times, axis=1), axis=None, kind="stable")
+    return [int(place // iterations) for place in order]
+
+
+def _all_asynchronous(program: Program) -> bool:
+    pairs = ((exchange, body) for body in program.bodies for exchange in exchanges(body.statements))
+    return all(exchange.encoding_id in async_blocks_of(body.statements).exchanges for exchange, body in pairs)
