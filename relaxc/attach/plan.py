@@ -15,12 +15,11 @@ from torch import nn
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.loop_hooks import attach_to_model
 from relaxc.attach.start import log_attach, start_worker
-from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
+from relaxc.build.plan_directory import MANIFEST, read_plan
 from relaxc.build.runtime_library import carried_runtime
 from relaxc.elastic.membership import Membership
 from relaxc.plan.manifest import Manifest, decode
 from relaxc.worker.setup.argument_checks import training_objects
-from relaxc.worker.setup.kernel_loading import has_kernels
 from relaxc.worker.state.in_optimizer import note_loads
 
 if TYPE_CHECKING:
@@ -31,12 +30,10 @@ if TYPE_CHECKING:
 class Plan:
     """A compiled spec, as `relaxc.compile` and `relaxc.load` return it.
 
-    `library` is the shared library with the CPU kernels, and `runtime` is the prebuilt C++ runtime that is bundled with
-    the plan. Both may be None. `folder` contains the plan's files.
+    `runtime` is the prebuilt C++ runtime that is bundled with the plan, if any. `folder` contains the plan's files.
     """
 
     manifest: Manifest
-    library: Path | None
     runtime: Path | None = None
     folder: Path | None = None
 
@@ -149,5 +146,4 @@ def load(folder: str | Path) -> Plan:
 def open_plan(folder: Path) -> Plan:
     """Open a plan whose files are known to be complete: it is in the cache, or `read_plan` has checked it."""
     manifest = decode((folder / MANIFEST).read_bytes())
-    library = usable_library(folder, manifest) if has_kernels(manifest) and manifest.cpu else None
-    return Plan(manifest, library, carried_runtime(folder), folder)
+    return Plan(manifest, carried_runtime(folder), folder)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -14,14 +15,14 @@ from torch import nn
 
 from relaxc.base.log import logger, warn_once
 from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
-from relaxc.build.runtime_library import load_runtime
+from relaxc.build.runtime_library import load_runtime, runtime_is_missing
 from relaxc.comm.failure import reason_of
 from relaxc.comm.transport import check_transport
 from relaxc.elastic.layer import attach_member
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.next_view import check_member
 from relaxc.errors import ExchangeError, RelaxError
-from relaxc.model.parameters import ModelParameters, gather_over_shards, is_first_process, plain_parts
+from relaxc.model.parameters import DTYPES, ModelParameters, gather_over_shards, is_first_process, plain_parts
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import Manifest
 from relaxc.worker.attach_results import CheckedModel, ConnectedPlan
@@ -49,8 +50,6 @@ class BuiltPlan(Protocol):
     def manifest(self) -> Manifest: ...
     @property
     def folder(self) -> Path | None: ...
-    @property
-    def library(self) -> Path | None: ...
     @property
     def runtime(self) -> Path | None: ...
 
@@ -93,8 +92,11 @@ def start_worker(
         raise ExchangeError(
             "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
         )
+    files = KernelFiles(plan.manifest, plan.folder)
     early_error = None
     try:
+        if plan.runtime is None and runtime_is_missing():
+            _build_runtime_and_kernels(files, training.model.parameters() if parameters is None else parameters.tensors)
         load_runtime(plan.runtime)  # before any collective call: a build takes long
         trace = plan.manifest.trace if sample is None else trace_sample(training.model, sample)
         layout = layout_of_entry(loaded_entry(training.model, training.optimizers))
@@ -105,7 +107,7 @@ def start_worker(
     def check(options: AttachOptions) -> CheckedModel:
         if early_error is not None:
             raise early_error
-        return check_model(KernelFiles(plan.manifest, plan.folder, plan.library), training, options, parameters)
+        return check_model(files, training, options, parameters)
 
     if membership is None:
         with _undone_after_error(training.model, options.group) as undo:
@@ -115,6 +117,15 @@ def start_worker(
         worker = attach_member(check(options), options, membership)
     _log_warnings(worker)
     return worker
+
+
+def _build_runtime_and_kernels(files: KernelFiles, tensors: Iterable[torch.Tensor]) -> None:
+    """Build the runtime, and beside it the kernels for these parameters."""
+    trained = [tensor for tensor in tensors if tensor.requires_grad and tensor.dtype in DTYPES]
+    with ThreadPoolExecutor(1) as pool:
+        if trained:
+            pool.submit(files.prebuild, trained[0].device, {DTYPES[tensor.dtype] for tensor in trained})
+        load_runtime()
 
 
 def _join_group(

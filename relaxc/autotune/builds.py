@@ -6,10 +6,12 @@ That process imports this module too. It never imports torch, and it imports the
 from __future__ import annotations
 
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -17,12 +19,9 @@ from relaxc.base import resources
 from relaxc.base.background import BackgroundCall
 from relaxc.build import cache
 from relaxc.build.compiler import cpu_from_system, kernel_flags
-from relaxc.build.kernels import LIBRARY, SOURCE, Targets, build_kernels, find_cached_kernels, only_for_dtypes
-from relaxc.build.plan_directory import MANIFEST
+from relaxc.build.kernels import ALL_DTYPES, Targets
 from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError, RelaxError
-from relaxc.plan.manifest import decode
-from relaxc.plan.parameters import ITEM_BYTES
 from relaxc.predict.cost_model import CANDIDATES
 
 if TYPE_CHECKING:
@@ -32,6 +31,8 @@ if TYPE_CHECKING:
 
 KIND = "autotuned"
 """The folder of these plans in the cache."""
+
+Result = TypeVar("Result")
 
 
 class BuildRequest(msgspec.Struct, frozen=True):
@@ -68,14 +69,14 @@ class PlanBuild:
     """
 
     def __init__(
-        self, spec: str, device: torch.device, dtypes: Collection[str] = tuple(ITEM_BYTES), is_idle: bool = False
+        self, spec: str, device: torch.device, dtypes: Collection[str] = ALL_DTYPES, is_idle: bool = False
     ) -> None:
         self.dtypes = frozenset(dtypes)
         self._call: BackgroundCall[BuildResult] | None = None
         self._plan: Plan | None = None
         self._error = ""
         try:
-            request = BuildRequest(spec, tuple(sorted(self.dtypes)), _architectures(device), torch_flags())
+            request = BuildRequest(spec, tuple(sorted(self.dtypes)), architectures_of(device), torch_flags())
         except BuildError as error:  # torch is too old
             self._error = error.message
             return
@@ -104,20 +105,21 @@ class PlanBuild:
     def _open(self, built: BuildResult) -> None:
         from relaxc.attach.plan import open_plan
 
-        folder = Path(built.folder)
-        library = folder / LIBRARY if (folder / LIBRARY).is_file() else None
         try:
-            self._plan = replace(open_plan(folder), library=library, runtime=Path(built.runtime))
+            self._plan = replace(open_plan(Path(built.folder)), runtime=Path(built.runtime))
         except RelaxError as error:  # The user may delete the cache at any time.
             self._error = error.message
 
 
 def _find_cached(request: BuildRequest) -> BuildResult | None:
-    folder, runtime = cache.lookup(KIND, request.key), find_cached_runtime(request.torch)
+    prebuilt = msgspec.structs.replace(request, dtypes=ALL_DTYPES)
+    folder = cache.lookup(KIND, request.key) or cache.lookup(KIND, prebuilt.key)
+    runtime = find_cached_runtime(request.torch)
     return BuildResult(str(folder), str(runtime)) if folder and runtime else None
 
 
-def _architectures(device: torch.device) -> tuple[str, ...]:
+def architectures_of(device: torch.device) -> tuple[str, ...]:
+    """Return the CUDA architecture of a device, such as ("sm_80",), or nothing if it is not a GPU of NVIDIA."""
     torch = import_torch()
     if device.type != "cuda" or torch.version.hip:
         return ()
@@ -126,39 +128,41 @@ def _architectures(device: torch.device) -> tuple[str, ...]:
 
 def build(request: BuildRequest) -> BuildResult:
     """Build the plan and the runtime. The process of a `PlanBuild` runs this function."""
+    runtime, folder = side_by_side(partial(build_runtime, torch=request.torch), partial(_build_plan, request))
+    return BuildResult(str(folder), str(runtime))
 
+
+def _build_plan(request: BuildRequest) -> Path:
     def write(folder: Path) -> None:
         from relaxc.compiler import driver, pipeline
 
         # A file in the working directory must not hide a spec of the library.
         source = pipeline.read_spec(resources.folder("specs") / f"{request.spec}.relax")
-        targets = Targets(cpu=False, architectures=request.architectures, gpu_dtypes=request.dtypes)
+        # On a GPU, only the self-test and offloading need the CPU's kernels.
+        needs_compiler = not request.architectures
+        targets = Targets(architectures=request.architectures, dtypes=request.dtypes, needs_compiler=needs_compiler)
         compiled = driver.compile_plan(source, {}, Path(source.name).name, targets=targets)
         shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
-        if (folder / SOURCE).is_file() and (library := _cpu_kernels(folder, request)):
-            shutil.copy(library, folder / LIBRARY)
 
-    folder = cache.get_or_build(KIND, request.key, write, what="the plan", report=cache.on_stderr)
-    return BuildResult(str(folder), str(build_runtime(torch=request.torch)))
+    return cache.get_or_build(KIND, request.key, write, what="the plan", report=cache.on_stderr)
 
 
-def _cpu_kernels(folder: Path, request: BuildRequest) -> Path | None:
-    """Return the library of the plan in `folder`, or None if the plan is for a GPU and there is no C++ compiler."""
-    source = (folder / SOURCE).read_text()
-    if of_all_dtypes := find_cached_kernels(source):  # `relaxc compile` may have built this library.
-        return of_all_dtypes
-    try:
-        return build_kernels(only_for_dtypes(source, decode((folder / MANIFEST).read_bytes()), request.dtypes))
-    except BuildError as error:
-        if error.code == "RX0501" and request.architectures:  # Only the self-test and offload need CPU kernels.
-            return None
-        raise
+def build_default_plans(dtypes: tuple[str, ...] = ("f32",), architectures: Sequence[str] = ()) -> None:
+    """Build the runtime and each of the autotuner's candidates, in this process.
 
-
-def build_default_plans() -> None:
-    """Build the runtime, and each of the autotuner's candidates for a model in f32 on CPUs.
-
-    The build runs in this process. Call it before a timed run, which would otherwise stay with DDP during the build.
+    The plans are for parameters of `dtypes`, which are sorted, on CPUs and on GPUs of each of the `architectures`.
+    Raises BuildError (RX05).
     """
-    for candidate in CANDIDATES:
-        build(BuildRequest(candidate.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))
+    torch = torch_flags()
+
+    def build_candidate(spec: str) -> None:
+        for of_device in ((), *((architecture,) for architecture in architectures)):
+            _build_plan(BuildRequest(spec, dtypes, of_device, torch))
+
+    side_by_side(partial(build_runtime, torch=torch), *(partial(build_candidate, each.spec) for each in CANDIDATES))
+
+
+def side_by_side(*builds: Callable[[], Result]) -> list[Result]:
+    """Run each build in a thread, and return the results. The compilers that they wait for don't hold the GIL."""
+    with ThreadPoolExecutor(len(builds)) as pool:
+        return list(pool.map(lambda build: build(), builds))

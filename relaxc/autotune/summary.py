@@ -273,7 +273,7 @@ def describe(record: RunRecord) -> list[str]:
     if spec := record.unfinished_build:
         lines.append(
             f"the run has ended before the build of {spec} was finished. "
-            f"To build it before the next run: relaxc compile {spec} --carry-runtime"
+            "To build it before the next run: relaxc prebuild"
         )
     return lines
 

@@ -32,6 +32,9 @@ PROGRAM = "from relaxc.base.background import serve; serve({function!r}, {parent
 IDLE = "--idle"
 
 CORE_TIMES = Path("/proc/stat")
+PROCESSES = Path("/proc")
+TIME_FIELDS, POLICY_FIELD = slice(11, 15), 38
+"""The positions of utime, stime, cutime and cstime, and of the scheduling policy, after the name in /proc/PID/stat."""
 ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
@@ -40,15 +43,15 @@ SESSION_TRIES, SESSION_PAUSE = 30, 0.1
 
 
 class SpareCores:
-    """Measures how many of this process's cores are idle."""
+    """Measures how many of this process's cores are idle, or only run processes with the idle priority."""
 
     def __init__(self) -> None:
-        self._time, self._idle = time.monotonic(), _idle_seconds()
+        self._time, self._idle = time.monotonic(), _idle_seconds() + _seconds_at_idle_priority()
 
     def are_enough(self) -> bool:
         """Whether the idle cores since the last call, or since the start, would suffice for background work."""
         start, idle = self._time, self._idle
-        self._time, self._idle = time.monotonic(), _idle_seconds()
+        self._time, self._idle = time.monotonic(), _idle_seconds() + _seconds_at_idle_priority()
         return self._idle - idle > ENOUGH_CORES * (self._time - start)
 
 
@@ -60,6 +63,24 @@ def _idle_seconds() -> float:
         return 0.0
     usable = {f"cpu{core}" for core in os.sched_getaffinity(0)}
     return sum(int(row[4]) for row in rows if row[0] in usable) / os.sysconf("SC_CLK_TCK")
+
+
+def _seconds_at_idle_priority() -> float:
+    """Return the processor time of all processes with the idle priority, and of their finished children.
+
+    The runtime's build may have started before the training, and it takes only time that is spare.
+    """
+    ticks = 0
+    for file in PROCESSES.glob("[0-9]*/stat"):
+        with suppress(OSError):  # The process has just ended.
+            fields = file.read_bytes().rpartition(b")")[2].split()
+            if int(fields[POLICY_FIELD]) == os.SCHED_IDLE:
+                ticks += sum(map(int, fields[TIME_FIELDS]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def has_idle_priority() -> bool:
+    return hasattr(os, "sched_getscheduler") and os.sched_getscheduler(0) == os.SCHED_IDLE
 
 
 def make_idle(process: int) -> None:
@@ -101,9 +122,7 @@ class BackgroundCall(Generic[Result]):
     has the idle priority.
     """
 
-    def __init__(
-        self, function: str, argument: msgspec.Struct, result_type: type[Result], is_idle: bool = False
-    ) -> None:
+    def __init__(self, function: str, argument: object, result_type: type[Result], is_idle: bool = False) -> None:
         self._result_type = result_type
         self._outcome: _Outcome[Result] | None = None
         try:
@@ -121,7 +140,7 @@ class BackgroundCall(Generic[Result]):
         """Why the process has failed, or else an empty string."""
         return self._poll().error
 
-    def _start(self, function: str, argument: msgspec.Struct, is_idle: bool) -> None:
+    def _start(self, function: str, argument: object, is_idle: bool) -> None:
         program = [sys.executable, "-P", "-c", PROGRAM.format(function=function, parent=os.getpid())]
         program += [IDLE] if is_idle else []
         group = None if is_idle else 0  # An idle process starts a session, which the leader of a group can't do.

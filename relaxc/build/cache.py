@@ -2,6 +2,7 @@
 
     CACHE/KIND/KEY/            a complete entry, whose file LISTING lists the other files
     CACHE/KIND/.KEY.lock       locked while KEY is built
+    CACHE/KIND/.KEY.idle       the same for builds with the idle priority
     CACHE/KIND/.KEY.XXXXXXXX/  a build in progress or interrupted; a later build removes it once it is old
     CACHE/logs/KEY.log         the compiler's output if the build of KEY failed
 
@@ -148,11 +149,18 @@ def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report
     root = writable_root(report)
     try:
         (root / kind).mkdir(parents=True, exist_ok=True)
-        with _locked(root / kind / f".{key}.lock", what, report, status):
+        with _locked(root / kind / _lock_name(key), what, report, status):
             return _build_entry(root / kind, key, build)
     except OSError as error:
         message = f"the cache {root} can't be written: {error.strerror or error}"
         raise BuildError("RX0504", message, SET_CACHE) from error
+
+
+def _lock_name(key: str) -> str:
+    """Return the name of a build's lock. No other build waits for one with the idle priority, which may starve."""
+    from relaxc.base.background import has_idle_priority  # imported here to keep cache hits fast
+
+    return f".{key}.idle" if has_idle_priority() else f".{key}.lock"
 
 
 def log_path(folder: Path, key: str) -> Path:

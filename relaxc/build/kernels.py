@@ -1,6 +1,6 @@
 """Compiles generated kernels, and caches them: C++ into a shared library, and CUDA into a cubin for each architecture.
 
-A plan contains the results for its *targets*. `attach` compiles for any other processor that it meets.
+A plan contains the results for its *targets*. `attach` compiles for any other processor or dtype that it meets.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from relaxc.build.compiler import compile_file, find, kernel_flags, missing_flag
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
 from relaxc.plan.manifest import Manifest
+from relaxc.plan.parameters import ITEM_BYTES
 
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
@@ -47,6 +48,7 @@ FLAGS = (
 )
 
 TARGET_NAMES = ("cpu", "cuda")
+ALL_DTYPES = tuple(sorted(ITEM_BYTES))
 
 
 def build_kernels(source: str) -> Path:
@@ -95,12 +97,21 @@ def _code(source: str) -> str:
     return re.sub(r"(?m)^//.*\n", "", source)
 
 
+def build_kernels_for(source: str, plan: Manifest, dtypes: Collection[str]) -> Path:
+    """Like `build_kernels`, for the kernels of a plan that serve parameters of `dtypes`.
+
+    A cached library with the kernels of all dtypes serves as well.
+    """
+    return find_cached_kernels(source) or build_kernels(only_for_dtypes(source, plan, dtypes))
+
+
 def only_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str:
     """Return the C++ source of a plan, of which the compiler translates only the kernels for parameters of `dtypes`.
 
     The other kernels are first declared static, so the compiler drops them before it optimizes them.
     """
-    unused = _unused_symbols(plan, dtypes)
+    if not (unused := _unused_symbols(plan, dtypes)):
+        return source
     declarations = "".join(f"static void {symbol}({KERNEL_PARAMETERS});\n" for symbol in sorted(unused))
     return f'#include "relaxrt/abi.h"\nextern "C" {{\n{declarations}}}\n{source}'
 
@@ -131,7 +142,7 @@ def build_cubin(source: str, architecture: str, major: int | None = None) -> Pat
     RX0504 and RX0505 from the cache.
     """
     compiler = nvrtc.find(major, architecture)
-    key = cache.key_of([_code(source), *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler), PTX])
+    key = _cubin_key(source, architecture, compiler)
 
     def build(folder: Path) -> None:
         compiled = compile_for(compiler, source, architecture, cache.log_path(folder, key))
@@ -141,6 +152,23 @@ def build_cubin(source: str, architecture: str, major: int | None = None) -> Pat
 
     what = f"kernels for {architecture}"
     return cache.get_or_build(CUBIN_KIND, key, build, what=what, report=on_stderr) / CUBIN
+
+
+def build_cubin_for(
+    source: str, plan: Manifest, dtypes: Collection[str], architecture: str, major: int | None = None
+) -> Path:
+    """Like `build_cubin`, for the kernels of a plan that serve parameters of `dtypes`.
+
+    A cached cubin with the kernels of all dtypes serves as well.
+    """
+    if entry := cache.lookup(CUBIN_KIND, _cubin_key(source, architecture, nvrtc.find(major, architecture))):
+        return entry / CUBIN
+    return build_cubin(cuda_for_dtypes(source, plan, dtypes), architecture, major)
+
+
+def _cubin_key(source: str, architecture: str, compiler: Nvrtc) -> str:
+    included = headers(resources.folder("runtime"))
+    return cache.key_of([_code(source), *included, *FLAGS, architecture, str(compiler), PTX])
 
 
 def compile_for(compiler: Nvrtc, source: str, architecture: str, log: Path) -> Compiled:
@@ -204,9 +232,8 @@ def rebuilt_cubin(
     and as `build_cubin`.
     """
     architecture = "sm_{}{}".format(*capability)
-    source = cuda_for_dtypes((folder / CUDA_SOURCE).read_text(), plan, dtypes)
     try:
-        return build_cubin(source, architecture, major=major)
+        return build_cubin_for((folder / CUDA_SOURCE).read_text(), plan, dtypes, architecture, major)
     except BuildError as error:
         if error.code != "RX0530":
             raise
@@ -231,8 +258,10 @@ class Targets:
 
     cpu: bool = True
     architectures: tuple[str, ...] = ()
-    gpu_dtypes: tuple[str, ...] | None = None
-    """The cubins have kernels only for parameters of these dtypes. With None they have all kernels of the plan."""
+    dtypes: tuple[str, ...] = ALL_DTYPES
+    """The binaries have kernels only for parameters of these dtypes."""
+    needs_compiler: bool = True
+    """Whether a missing C++ compiler is an error. Otherwise the plan then has no library for the CPU."""
 
 
 def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:

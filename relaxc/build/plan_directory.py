@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path, PurePosixPath
 
 import msgspec
@@ -16,7 +16,7 @@ import msgspec
 from relaxc.base.resources import PLAN_LISTING as LISTING
 from relaxc.build.cache import first_damaged, read_listing, temporary_folder, write_listing
 from relaxc.build.compiler import missing_flags
-from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
+from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels_for
 from relaxc.errors import BuildError
 from relaxc.plan import manifest
 from relaxc.plan.manifest import Manifest
@@ -70,26 +70,32 @@ def read_plan(folder: Path) -> Manifest:
     return _decode(folder, (folder / MANIFEST).read_bytes(), compile_again)
 
 
-def usable_library(folder: Path, plan: Manifest) -> Path:
-    """Return the plan's library of kernels if this processor can run it. Otherwise build a library from its source.
+def usable_library(folder: Path, plan: Manifest, dtypes: Collection[str]) -> Path:
+    """Return a library of the plan's kernels for this processor and for parameters of `dtypes`.
 
-    Raises BuildError RX0514 if it has to be built and there is no compiler, and as `build_kernels`.
+    This is the plan's own library if it fits. Otherwise one is built from the plan's source. Raises BuildError RX0514
+    if it has to be built and there is no compiler, and as `build_kernels`.
     """
-    missing = missing_flags(plan.cpu)
-    if not missing and (folder / LIBRARY).is_file():
+    reason = _why_library_is_unusable(plan, dtypes)
+    if reason is None:
         return folder / LIBRARY
     try:
-        return build_kernels((folder / SOURCE).read_text())
+        return build_kernels_for((folder / SOURCE).read_text(), plan, dtypes)
     except BuildError as error:
-        if error.code == "RX0501" and not plan.cpu:
-            message = f"the plan {folder} has kernels for GPUs only, and there is no C++ compiler to make others"
-            help = "install a C++ compiler here, or compile the plan with --target cpu,cuda"
-            raise BuildError("RX0514", message, help) from error
-        if error.code != "RX0501" or not missing:
+        if error.code != "RX0501":
             raise
-        message = f"the plan {folder} was compiled for another processor: this one has no {', '.join(missing)}"
-        help = "install a C++ compiler here, or compile the plan on such a host"
-        raise BuildError("RX0514", message, help) from error
+        help = "install a C++ compiler here, or compile the plan with --target cpu on a host with this kind of CPU"
+        raise BuildError("RX0514", f"the plan {plan.title} {reason}, and {error.message}", help) from error
+
+
+def _why_library_is_unusable(plan: Manifest, dtypes: Collection[str]) -> str | None:
+    if not plan.cpu:
+        return "has no kernels for CPUs"
+    if flags := missing_flags(plan.cpu):
+        return f"was compiled for a processor with {', '.join(flags)}"
+    if missing := sorted(set(dtypes) - set(plan.cpu_dtypes)):
+        return f"has no CPU kernels for {' and '.join(missing)}"
+    return None
 
 
 # --- reading

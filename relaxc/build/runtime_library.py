@@ -68,20 +68,23 @@ def import_torch() -> ModuleType:
 
 
 def torch_flags() -> TorchFlags:
-    """The flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old."""
+    """Return the flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old.
+
+    It avoids `torch.__config__.show()`, which initializes CUDA. A script may still fork or set CUDA_VISIBLE_DEVICES.
+    """
     torch = import_torch()
     refuse_old_torch(torch.__version__)
     folders = _folders(Path(torch.__path__[0]))
-    configuration = torch.__config__.show()
     abi = int(torch.compiled_with_cxx11_abi())
     git = str(torch.version.git_version)
     python = str(sysconfig.get_config_var("SOABI"))
-    settings = re.findall(r"Build settings: .*", configuration)  # conda's builds of a version differ only in these
+    libraries = (folder / "lib" / f"lib{name}.so" for folder in folders for name in LIBRARIES)
+    sizes = [str(file.stat().st_size) for file in libraries if file.is_file()]  # conda's builds share their version
     return TorchFlags(
         version=str(torch.__version__),
-        binary=cache.key_of([torch.__version__, git, *settings, python, platform.machine(), str(abi)]),
+        binary=cache.key_of([torch.__version__, git, *sizes, python, platform.machine(), str(abi)]),
         defines=(
-            f"-std={_cxx_standard(configuration)}",
+            f"-std={_cxx_standard(folders[0])}",
             f"-D_GLIBCXX_USE_CXX11_ABI={abi}",
             f"-DTORCH_EXTENSION_NAME={MODULE}",
             "-DTORCH_API_INCLUDE_EXTENSION_H",
@@ -104,10 +107,10 @@ def _folders(package: Path) -> list[Path]:
     return list(dict.fromkeys([package, *found]))
 
 
-def _cxx_standard(configuration: str) -> str:
-    """The C++ standard that torch was built with, which its headers need."""
-    version = re.search(r"C\+\+ Version: 20(\d\d)", configuration)
-    return f"c++{version[1]}" if version else "c++17"
+def _cxx_standard(package: Path) -> str:
+    """Return the C++ standard that torch's headers need, which is the one that torch uses for its extensions."""
+    builder = package / "utils" / "cpp_extension.py"
+    return max(re.findall(r"-std=(c\+\+[12]\d)", builder.read_text()) if builder.is_file() else [], default="c++17")
 
 
 def python_include() -> str:
@@ -143,6 +146,11 @@ def find_cached_runtime(torch: TorchFlags | None = None, sources: Sources | None
     """Return the cached runtime library for this torch, whichever compiler built it, or None. Needs no compiler."""
     entry = cache.find_prefix(KIND, runtime_identity(torch, sources))
     return entry / LIBRARY if entry else None
+
+
+def runtime_is_missing() -> bool:
+    """Whether `load_runtime` would have to build the runtime. Raises BuildError as `torch_flags`."""
+    return MODULE not in sys.modules and find_cached_runtime() is None
 
 
 def runtime_identity(torch: TorchFlags | None = None, sources: Sources | None = None) -> str:

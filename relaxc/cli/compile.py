@@ -36,7 +36,8 @@ def compile(
     Raises UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
     """
     source = spec_commands.read_spec(spec)
-    targets = _targets(target, arch)
+    # A plan that carries the runtime is for hosts without a compiler, so it needs the kernels of all dtypes.
+    targets = _targets(target, arch) or (Targets() if carry_runtime else None)
     compiled = driver.compile_plan(
         source,
         settings,

@@ -58,7 +58,7 @@ def _self_test(device: torch.device) -> int:
     model = nn.ParameterList(torch.zeros(1, dtype=dtype) for dtype in DTYPES.values())
     plans = [relaxc.compile(spec, model=model) for spec in SPECS]
     for plan in plans:
-        KernelFiles(plan.manifest, plan.folder, plan.library).for_device(device, DTYPES)
+        KernelFiles(plan.manifest, plan.folder).for_device(device, DTYPES)
     return sum(len(plan.manifest.launches) for plan in plans)
 
 

@@ -18,11 +18,10 @@ from relaxc.build.kernels import (
     LIBRARY,
     SOURCE,
     Targets,
-    build_cubin,
-    build_kernels,
+    build_cubin_for,
+    build_kernels_for,
     cpu_of,
     cubin_name,
-    cuda_for_dtypes,
 )
 from relaxc.build.plan_directory import MANIFEST, write_plan
 from relaxc.compiler import pipeline
@@ -112,12 +111,14 @@ def build(
     """Build the plan unless the cache has it, and return its folder in the cache.
 
     `parameters` are a model's parameters, if the plan is for one model. `trace` gives the order of its buckets.
-    `targets` are the processors that kernels are compiled for (default: this one).
+    `targets` say which binaries the plan gets. By default it gets the kernels for this CPU and the model's dtypes, or
+    for f32 without a model, and no binaries if there is no C++ compiler.
 
     Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if the
-    cache lacks the kernels and there is no working compiler.
+    binaries can't be built.
     """
-    compiled_for = targets or Targets()
+    dtypes = sorted({parameter.dtype for parameter in parameters}) if parameters else ["f32"]
+    compiled_for = targets or Targets(dtypes=tuple(dtypes), needs_compiler=False)
 
     def write(folder: Path) -> None:
         text = with_settings(checked.spec.source, settings)
@@ -181,19 +182,27 @@ def _write_plan(
 def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
     """Write the kernels' sources and binaries into `folder`.
 
-    Every plan has both the C++ and the CUDA source, so that `attach` can compile kernels for another processor.
+    Every plan has both the C++ and the CUDA source, so that `attach` can compile the kernels that the plan lacks.
     """
     (folder / SOURCE).write_text(sources.kernels)
     (folder / CUDA_SOURCE).write_text(sources.cuda)
-    cpu = ""
-    if targets.cpu:
-        library = build_kernels(sources.kernels)
+    manifest = msgspec.structs.replace(sources.manifest, architectures=targets.architectures)
+    if library := _cpu_library(sources, targets):
         shutil.copy(library, folder / LIBRARY)
-        cpu = cpu_of(library)
-    cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes) if targets.gpu_dtypes else sources.cuda
+        manifest = msgspec.structs.replace(manifest, cpu=cpu_of(library), cpu_dtypes=targets.dtypes)
     for architecture in targets.architectures:
-        shutil.copy(build_cubin(cuda, architecture), folder / cubin_name(architecture))
-    return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
+        cubin = build_cubin_for(sources.cuda, manifest, targets.dtypes, architecture)
+        shutil.copy(cubin, folder / cubin_name(architecture))
+    return manifest
+
+
+def _cpu_library(sources: PlanSources, targets: Targets) -> Path | None:
+    try:
+        return build_kernels_for(sources.kernels, sources.manifest, targets.dtypes) if targets.cpu else None
+    except BuildError as error:
+        if error.code != "RX0501" or targets.needs_compiler:
+            raise
+        return None
 
 
 def deliver(built: Path, folder: Path, carry_runtime: bool = False) -> None:

@@ -20,7 +20,7 @@ from relaxc.plan.enums import (
 )
 from relaxc.plan.message_layout import EXACT, Field, Layout
 
-FORMAT = 18
+FORMAT = 19
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -531,6 +531,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the spec is from the library. It is then written for any model, so unused statements get no warning."""
     trace: ModelTrace | None = None
     """The order of the weights in buckets. Without a trace it is the reverse order of registration."""
+    cpu_dtypes: tuple[str, ...] = ()
+    """The dtypes of the parameters for which the plan's library has kernels."""
     architectures: tuple[str, ...] = ()
     launches: tuple[LaunchPlan, ...] = ()
 

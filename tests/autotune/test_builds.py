@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import ctypes
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
 import torch
-from waiting import until
+from waiting import HANG, until
 
 import relaxc
-from relaxc.autotune.builds import PlanBuild
-from relaxc.build.runtime_library import build_runtime
+from relaxc.autotune.builds import BuildRequest, PlanBuild, build
+from relaxc.build.kernels import LIBRARY
+from relaxc.build.runtime_library import build_runtime, torch_flags
 
 CPU = torch.device("cpu")
 
@@ -33,7 +35,7 @@ def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(cache: Path) 
     assert [build.error for build in builds] == ["", ""]
     first, second = (build.plan for build in builds)
     assert first is not None and first == second
-    assert all(file is not None and file.is_relative_to(cache) for file in (first.library, first.runtime))
+    assert all(file is not None and file.is_relative_to(cache) for file in (first.folder, first.runtime))
 
 
 @pytest.mark.slow
@@ -43,7 +45,7 @@ def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str, cache: Pat
     until(lambda: build.is_ready or build.error)
     assert build.plan is not None, build.error
     assert build.plan.manifest.hash == relaxc.compile(spec).manifest.hash
-    library = ctypes.CDLL(str(build.plan.library))
+    library = ctypes.CDLL(str(build.plan.folder / LIBRARY))
     kernels = [kernel for body in build.plan.manifest.bodies for kernel in body.kernels]
     compiled = {kernel.symbol for kernel in kernels if hasattr(library, kernel.symbol)}
     assert compiled == {kernel.symbol for kernel in kernels if kernel.dtype == "bf16"}
@@ -66,3 +68,10 @@ def test_a_missing_compiler_is_an_error(
     build = PlanBuild("bf16", CPU)
     assert "no C++ compiler was found" in until(lambda: build.error) and build.plan is None
     assert tuple(capfd.readouterr()) == ("", "")
+
+
+def test_the_runtime_and_the_plan_are_built_side_by_side(monkeypatch: pytest.MonkeyPatch) -> None:
+    both_have_started = threading.Barrier(2, timeout=HANG)
+    for name in ("build_runtime", "_build_plan"):
+        monkeypatch.setattr(f"relaxc.autotune.builds.{name}", lambda *_, **__: both_have_started.wait())
+    build(BuildRequest("bf16", ("f32",), (), torch_flags()))

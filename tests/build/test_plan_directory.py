@@ -20,6 +20,7 @@ def plan(**fields: object) -> Manifest:
         spec="four_bits.relax",
         hash="0",
         cpu=str(compiler.cpu_from_system().architecture),
+        cpu_dtypes=("f32",),
         seed=0,
         bodies=(),
         first_bucket_bytes=1,
@@ -177,12 +178,12 @@ def test_versions_of_one_series_read_each_others_plans() -> None:
 
 
 def test_the_plans_library_is_used_if_the_cpu_has_its_flags(folder: Path) -> None:
-    assert usable_library(folder, plan()) == folder / "kernels.so"
+    assert usable_library(folder, plan(), ["f32"]) == folder / "kernels.so"
 
 
 @pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
 def test_the_library_is_rebuilt_if_the_cpu_lacks_flags(folder: Path, root: Path) -> None:
-    library = usable_library(folder, plan(cpu=f"{compiler.cpu_from_system().architecture} avx99"))
+    library = usable_library(folder, plan(cpu=f"{compiler.cpu_from_system().architecture} avx99"), ["f32"])
     assert library.is_relative_to(root)
 
 
@@ -191,20 +192,14 @@ def test_an_error_if_the_library_must_be_rebuilt_without_a_compiler(
 ) -> None:
     monkeypatch.delenv("CXX", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert usable_library(folder, plan()) == folder / "kernels.so"
+    assert usable_library(folder, plan(), ["f32"]) == folder / "kernels.so"
     with pytest.raises(BuildError, match="avx99") as caught:
-        usable_library(folder, plan(cpu=f"{compiler.cpu_from_system().architecture} avx99"))
+        usable_library(folder, plan(cpu=f"{compiler.cpu_from_system().architecture} avx99"), ["f32"])
     assert caught.value.code == "RX0514"
     assert caught.value.help != compiler.INSTALL
 
 
-def test_load_refuses_a_plan_of_another_processor_without_a_compiler(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    here = relaxc.compile("relax gradients { compress = 8bit }").manifest
-    elsewhere = msgspec.structs.replace(here, cpu=f"{compiler.cpu_from_system().architecture} avx99")
-    write_plan(tmp_path / "p", files(elsewhere))
-    monkeypatch.delenv("CXX", raising=False)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(BuildError, match=r"RX0514: .* for another processor: this one has no avx99"):
-        relaxc.load(tmp_path / "p")
+def test_an_error_names_the_dtypes_whose_kernels_need_a_compiler(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", "false")
+    with pytest.raises(BuildError, match=r"RX0514: the plan four_bits.relax has no CPU kernels for bf16, and CXX is"):
+        usable_library(folder, plan(), ["f32", "bf16"])

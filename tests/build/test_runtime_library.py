@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 
 import pytest
+import torch
 from waiting import HANG
 
 from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
@@ -227,9 +229,13 @@ def test_a_newer_torch_gets_one_warning(caplog: pytest.LogCaptureFixture, versio
 
 
 def test_the_cxx_standard_is_that_of_torch() -> None:
-    assert runtime_library._cxx_standard("  - C++ Version: 202002\n") == "c++20"
-    assert runtime_library._cxx_standard("  - C++ Version: 201703\n") == "c++17"
-    assert runtime_library._cxx_standard("") == "c++17"
+    standard = re.search(r"C\+\+ Version: 20(\d\d)", torch.__config__.show())
+    assert standard is not None and f"-std=c++{standard[1]}" in runtime_library.torch_flags().defines
+
+
+def test_the_flags_are_found_without_a_call_that_initializes_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch.__config__, "show")
+    runtime_library.torch_flags()
 
 
 @pytest.mark.parametrize(("version", "flags"), [("gcc 12.2.0", ["-fopenmp"]), ("clang 15.0.6", [])])

@@ -155,7 +155,7 @@ def make_plan(spec: str, piece_bytes: int | None) -> Any:
     plan = relaxc.compile(spec)
     if piece_bytes is None:
         return plan
-    return type(plan)(msgspec.structs.replace(plan.manifest, piece_bytes=piece_bytes), plan.library, plan.runtime)
+    return type(plan)(msgspec.structs.replace(plan.manifest, piece_bytes=piece_bytes), plan.runtime, plan.folder)
 
 
 def attach(plan: Any, model: Any, arguments: dict[str, Any]) -> tuple[str, str]:

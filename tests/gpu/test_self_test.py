@@ -92,7 +92,7 @@ def test_one_worker_falls_back_to_offload_and_all_take_gloo(name: str, said: str
 
 def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int]:
     plan = relaxc.compile(spec)
-    files = KernelFiles(plan.manifest, plan.folder, plan.library)
+    files = KernelFiles(plan.manifest, plan.folder)
     with gpu.counting() as counts:
         files.for_device(gpu.use_device(rank), {"f16", "bf16", "f32", "f64"})
     return counts.launches, len(plan.manifest.launches)

@@ -26,7 +26,7 @@ SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "compressed_bucket_bytes"
 
 def attach(model: Any, spec: str, sizes: dict[str, int], latency: float, **options: Any) -> tuple[Any, Any]:
     plan, optimizer = loops.plan(spec), loops.sgd(model)
-    sized = type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.library, plan.runtime)
+    sized = type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.runtime, plan.folder)
     with patch.object(process_groups, "measure_latency", return_value=latency):
         return sized.attach(model, optimizer, **options), optimizer
 

@@ -24,6 +24,7 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.ddp.wrapper import DistributedDataParallel
 from relaxc.integrations.find_optimizers import skip_search_for_older_objects
 from relaxc.integrations.hsdp import flat_mesh
+from relaxc.integrations.run.early_build import start_runtime_build
 from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unsupported_library
 
 REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
@@ -34,7 +35,8 @@ START_WAIT = timedelta(minutes=1)
 
 
 def replace_ddp(_torch: object) -> None:
-    """Overwrite the methods of torch's class. Called as soon as torch is imported."""
+    """Start the runtime's build, and overwrite the methods of torch's class. Called as soon as torch is imported."""
+    start_runtime_build()
     # Some libraries pass an argument, such as find_unused_parameters, only if the constructor's signature has it.
     signature = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__)
     DistributedDataParallel.__init__.__signature__ = signature  # type: ignore[attr-defined]

@@ -8,6 +8,7 @@ training, since some kernels run only after hundreds of steps.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -239,20 +240,31 @@ def _agree(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor], dtyp
 
 @dataclass(frozen=True)
 class KernelFiles:
-    """The kernels of the plan in `folder`. `library` is the file with the CPU's kernels, if it is already known."""
+    """The kernels of the plan in `folder`."""
 
     manifest: Manifest
     folder: Path | None
-    library: Path | None
 
-    def for_cpu(self) -> str | None:
-        """Return the path of the kernels for the CPU, or None if the plan has no kernels.
+    def for_cpu(self, dtypes: Collection[str]) -> str | None:
+        """Return the path of the CPU's kernels for parameters of `dtypes`, or None if the plan has no kernels.
 
         Raises BuildError (RX05) if they can't be built.
         """
-        if self.library is None and self.folder is not None and has_kernels(self.manifest):
-            return str(usable_library(self.folder, self.manifest))
-        return None if self.library is None else str(self.library)
+        if self.folder is None or not has_kernels(self.manifest):
+            return None
+        return str(usable_library(self.folder, self.manifest, dtypes))
+
+    def prebuild(self, device: torch.device, dtypes: Collection[str]) -> None:
+        """Build the kernels that `load_kernels` will need into the cache. This works without the runtime.
+
+        Errors are left to `load_kernels`, which knows whether the worker can go on without these kernels.
+        """
+        with suppress(BuildError):
+            self.for_cpu(dtypes)
+        if device.type == "cuda" and torch.version.cuda and self.folder is not None and self.manifest.launches:
+            major = int(torch.version.cuda.partition(".")[0])  # Only the runtime can read the driver's version.
+            with suppress(BuildError):
+                usable_cubin(self.folder, self.manifest, dtypes, torch.cuda.get_device_capability(device), major)
 
     def for_device(self, device: torch.device, dtypes: Collection[str]) -> native.DeviceLibrary:
         """Load the kernels on an accelerator, and run the self-test for the kernels of `dtypes`.
@@ -266,7 +278,7 @@ class KernelFiles:
             raise BuildError("RX0597", message, "offload serves any accelerator: offload=True, relaxc run --offload")
         loaded = device_library(self.folder, self.manifest, dtypes, device)
         try:
-            library = self.for_cpu()
+            library = self.for_cpu(dtypes)
         except BuildError as error:
             logger.warning("the kernels on %s are not tested, since the CPU has none: %s", device, error.message)
             return loaded
@@ -280,17 +292,17 @@ def load_kernels(files: KernelFiles, parameters: ModelParameters, offload: bool)
 
     Raises BuildError (RX05) if kernels for the CPU are needed, and can't be built.
     """
-    device = parameters.device
+    device, dtypes = parameters.device, {p.dtype for p in parameters.parameters}
     warning = ""
     if device.type == "cpu":
-        return LoadedKernels(files.for_cpu(), None)
+        return LoadedKernels(files.for_cpu(dtypes), None)
     if not offload:
         try:
-            return LoadedKernels(None, files.for_device(device, {p.dtype for p in parameters.parameters}))
+            return LoadedKernels(None, files.for_device(device, dtypes))
         except (BuildError, ModelError) as error:
             warning = f"this worker goes on with offload=True, so its kernels run on the CPU. {error}"
     try:
-        return LoadedKernels(files.for_cpu(), None, torch.Stream(device), warning)
+        return LoadedKernels(files.for_cpu(dtypes), None, torch.Stream(device), warning)
     except BuildError:
         if warning:
             logger.warning("%s", warning)

@@ -1,6 +1,6 @@
 """Trains over NCCL, under `relaxc hosts` and `relaxc run`, until the trial of a plan has ended: until_trial.py KIND
 
-KIND is ddp, hsdp or zero. The script learns of the trial only from the log.
+KIND is ddp, bf16 (DDP with such parameters), hsdp or zero. The script learns of the trial only from the log.
 """
 
 import json
@@ -67,8 +67,10 @@ def on_all_ranks(value):
 
 def train(kind, device):
     torch.manual_seed(0)
-    probe = torch.randn(32, WIDTH).to(device)
-    model, update = {"ddp": ddp, "hsdp": hsdp, "zero": zero}[kind](nn.Linear(WIDTH, WIDTH).to(device))
+    dtype = torch.bfloat16 if kind == "bf16" else torch.float32
+    probe = torch.randn(32, WIDTH).to(device, dtype)
+    wrap = {"ddp": ddp, "bf16": ddp, "hsdp": hsdp, "zero": zero}[kind]
+    model, update = wrap(nn.Linear(WIDTH, WIDTH).to(device, dtype))
     torch.manual_seed(1 + dist.get_rank())
 
     def loss_of(inputs):
@@ -78,7 +80,7 @@ def train(kind, device):
         first = loss_of(probe).item()
     while not any(on_all_ranks(log.has_ended_trial)):
         for _ in range(4):
-            update(loss_of(torch.randn(8, WIDTH).to(device)))
+            update(loss_of(torch.randn(8, WIDTH).to(device, dtype)))
     with torch.no_grad():
         return {"first": first, "last": on_all_ranks(loss_of(probe).item())}
 

@@ -89,6 +89,7 @@ def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("own_cache")  # A cached cubin with all dtypes would serve as well.
 def test_a_cubin_has_only_the_kernels_of_the_dtypes_that_are_asked_for() -> None:
     """The plan is for no particular model. One cubin is built with the plan, and one for a newer GPU afterwards."""
     checked = pipeline.to_checked(pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {}))
@@ -117,20 +118,20 @@ def test_without_nvrtc_kernels_for_another_gpu_are_missing(monkeypatch: pytest.M
 
 def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plan = compiled(Targets(False, ("sm_80",)))
-    assert plan.library is None and plan.folder is not None
-    assert usable_library(plan.folder, plan.manifest).is_file()
+    assert not plan.manifest.cpu and plan.folder is not None
+    assert usable_library(plan.folder, plan.manifest, ["f32"]).is_file()
 
     def absent() -> None:
         raise BuildError("RX0501", "no C++ compiler was found", "install one")
 
     monkeypatch.setattr("relaxc.build.kernels.find", absent)
     monkeypatch.setattr(compiler, "find", absent)
-    assert usable_library(plan.folder, plan.manifest).is_file(), "kernels in the cache need no compiler"
+    assert usable_library(plan.folder, plan.manifest, ["f32"]).is_file(), "kernels in the cache need no compiler"
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "empty"))
-    error = refused(lambda: usable_library(plan.folder, plan.manifest))
+    error = refused(lambda: usable_library(plan.folder, plan.manifest, ["f32"]))
     assert error.code == "RX0514"
-    assert error.message.endswith("has kernels for GPUs only, and there is no C++ compiler to make others")
-    assert error.help == "install a C++ compiler here, or compile the plan with --target cpu,cuda"
+    assert error.message.endswith("has no kernels for CPUs, and no C++ compiler was found")
+    assert "--target cpu" in error.help
 
 
 # --- drivers
