@@ -12,7 +12,7 @@ from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
-from relaxc.predict.ranking import Prediction, Ranking
+from relaxc.predict.ranking import FP16_HOOK, LOW_RANK, Prediction, Ranking
 
 TEXT_WIDTH = 100
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
@@ -34,18 +34,25 @@ class RankingReport:
     """A sentence that says what the script needs for the prediction to hold. It may be empty."""
 
     def print(self) -> None:
-        default, local = self.ranking.autotuned, self._local
+        default, named = self.ranking.autotuned, self._named
         print(_paragraph(self._answer(), self.condition), end="\n\n")
         model_options.console().print(self._table(), "")
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
-        if local is not None:
-            print(_paragraph(self._offer(local)), f"    {self._command(local)} -- COMMAND", sep="\n\n", end="\n\n")
+        if named is not None:
+            print(_paragraph(self._offer(named)), f"    {self._command(named)} -- COMMAND", sep="\n\n", end="\n\n")
         print(_paragraph(*self._legend(), *self.notes))
 
     @property
-    def _local(self) -> Prediction | None:
-        """The spec with local steps that is much faster than automatic mode, if the script can train with it."""
-        return self.ranking.much_faster if self.suits_local_steps else None
+    def _named_specs(self) -> list[str]:
+        """The recommended specs for `--spec` with which the script can train."""
+        if self.suits_local_steps:
+            return [*(each.spec for each in LOCAL_STEPS), LOW_RANK]
+        return [] if self.is_sharded else [LOW_RANK]  # The script may use ZeRO, which has no matrix operations.
+
+    @property
+    def _named(self) -> Prediction | None:
+        """The named spec that is much faster than automatic mode, if there is one."""
+        return self.ranking.much_faster(self._named_specs)
 
     @property
     def _hosts(self) -> int:
@@ -57,19 +64,19 @@ class RankingReport:
         return "hybrid sharding" if self.is_sharded else "DDP"
 
     def _command(self, plan: Prediction) -> str:
-        return " ".join(["relaxc run", *self.run_options, *(["--spec", plan.spec] if plan is self._local else [])])
+        return " ".join(["relaxc run", *self.run_options, *(["--spec", plan.spec] if plan is self._named else [])])
 
     # --- sentences
 
     def _answer(self) -> str:
         """Return a sentence that says whether the hosts train faster than one host alone."""
-        default, local = self.ranking.autotuned, self._local
+        default, named = self.ranking.autotuned, self._named
         if self._hosts == 1:
             return f"With `{self._command(default)}`, one host reaches a given loss {self._over_baseline(default)}."
         if self._speed_up(default) > 1 + TOLERANCE:
             return self._verdict("would pay off", default)
-        if local is not None and self._speed_up(local) > 1 + TOLERANCE:
-            return self._verdict("would pay off only with a named spec", local)
+        if named is not None and self._speed_up(named) > 1 + TOLERANCE:
+            return self._verdict("would pay off only with a named spec", named)
         return self._verdict("would not pay off", default)
 
     def _verdict(self, verdict: str, plan: Prediction) -> str:
@@ -92,15 +99,13 @@ class RankingReport:
             return f"Autotuning would probably stay with {self._baseline}, since quantization isn't clearly faster:"
         return f"Autotuning would probably pick {plan.spec}, which only quantizes the gradients:"
 
-    def _offer(self, local: Prediction) -> str:
-        """Return the sentences that suggest a spec with local steps, and name its risks."""
+    def _offer(self, named: Prediction) -> str:
+        """Return the sentences that suggest a named spec, and name its risks."""
         default = self.ranking.autotuned
-        over_one_host = f", and {self._speed_up(local):.2f} times as fast as one host alone" if self._hosts > 1 else ""
-        change = next(each.change for each in LOCAL_STEPS if each.spec == local.spec)
+        over_one_host = f", and {self._speed_up(named):.2f} times as fast as one host alone" if self._hosts > 1 else ""
         return (
-            f"{local.spec} would reach the loss {default.time_to_loss / local.time_to_loss:.2f} times as fast as "
-            f"{self._name(default)}{over_one_host}. With this spec, {change}, so your final loss may be higher. "
-            "It does worse with non-IID data."
+            f"{named.spec} would reach the loss {default.time_to_loss / named.time_to_loss:.2f} times as fast as "
+            f"{self._name(default)}{over_one_host}. {_risks(named.spec)}"
         )
 
     def _legend(self) -> Iterator[str]:
@@ -114,12 +119,14 @@ class RankingReport:
     # --- the table
 
     def _rows(self) -> list[Prediction]:
-        plans = self.ranking.plans
-        specs = plans if self.suits_local_steps else (DDP, *(each.spec for each in CANDIDATES))
-        return [plan for plan in (*(plans[spec] for spec in specs), self.ranking.alone) if plan.efficiency is not None]
+        ranking = self.ranking
+        hook = None if self.is_sharded else ranking.fp16_hook
+        specs = (*(each.spec for each in CANDIDATES), *self._named_specs)
+        rows = (ranking.ddp, hook, *(ranking.plans[spec] for spec in specs), ranking.alone)
+        return [plan for plan in rows if plan is not None and plan.efficiency is not None]
 
     def _name(self, plan: Prediction) -> str:
-        return {DDP: self._baseline, ALONE: "one host alone"}.get(plan.spec, plan.spec)
+        return {DDP: self._baseline, FP16_HOOK: "DDP, fp16 hook", ALONE: "one host alone"}.get(plan.spec, plan.spec)
 
     def _table(self) -> Table:
         table = Table(box=None, padding=(0, 1), pad_edge=False)
@@ -136,6 +143,16 @@ class RankingReport:
                 format_bytes(plan.memory),
             )
         return table
+
+
+def _risks(spec: str) -> str:
+    if spec == LOW_RANK:
+        return (
+            "With this spec, the gradients are averaged at a low rank. It suits large transformers. Small models may "
+            "end at a higher loss, and training fails if the targets differ greatly in scale."
+        )
+    change = next(each.change for each in LOCAL_STEPS if each.spec == spec)
+    return f"With this spec, {change}, so your final loss may be higher. It does worse with non-IID data."
 
 
 def _paragraph(*sentences: str) -> str:

@@ -9,10 +9,9 @@ from rich.table import Table
 
 from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
-from relaxc.predict import ranking
 from relaxc.predict.families import Family, family_of
+from relaxc.predict.ranking import RECOMMENDED
 
-RECOMMENDED = (*ranking.RECOMMENDED, "low_rank")
 WIDE = 250
 """Columns of the list if it goes to a file or another program."""
 

@@ -8,7 +8,7 @@ compiler.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -37,8 +37,11 @@ from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import CORES, processor_of
 
-RECOMMENDED = tuple(each.spec for each in (*CANDIDATES, *LOCAL_STEPS))
-"""The specs that are compared with DDP: the autotuner's candidates, and then the specs with local steps."""
+LOW_RANK = "low_rank"
+RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), LOW_RANK)
+"""The specs that are compared with DDP: the autotuner's candidates, the specs with local steps, and LOW_RANK."""
+FP16_HOOK = "fp16_hook"
+"""Stands for DDP with torch's `fp16_compress_hook`."""
 
 
 @dataclass(frozen=True)
@@ -103,6 +106,8 @@ class Ranking:
     """One host that trains with its own batches and without a network."""
     autotuned_spec: str
     """The name of the plan that the autotuner would pick."""
+    fp16_hook: Prediction | None = None
+    """DDP with torch's fp16 hook. None if the model is sharded, or if its gradients have only 16 bits anyway."""
 
     @property
     def ddp(self) -> Prediction:
@@ -118,11 +123,10 @@ class Ranking:
         """The fastest plan, or a plan that comes before it in `plans` and is about as fast."""
         return best(self.plans.values())
 
-    @property
-    def much_faster(self) -> Prediction | None:
-        """The best spec with local steps, if it reaches a loss much sooner than the autotuner's pick."""
-        local = best([self.plans[each.spec] for each in LOCAL_STEPS])
-        return local if MUCH_FASTER * local.time_to_loss <= self.autotuned.time_to_loss else None
+    def much_faster(self, specs: Sequence[str]) -> Prediction | None:
+        """Return the best of `specs`, if it reaches a loss much sooner than the autotuner's pick."""
+        named = best([self.plans[spec] for spec in specs]) if specs else None
+        return named if named and MUCH_FASTER * named.time_to_loss <= self.autotuned.time_to_loss else None
 
     @property
     def alone_is_faster(self) -> bool:
@@ -135,7 +139,8 @@ class Ranking:
     def repeated(self, exchanges: float) -> Ranking:
         """Turn the ranking for one exchange into the ranking for a step with several exchanges."""
         plans = {spec: plan.repeated(exchanges) for spec, plan in self.plans.items()}
-        return replace(self, plans=plans, alone=self.alone.repeated(exchanges))
+        fp16_hook = self.fp16_hook and self.fp16_hook.repeated(exchanges)
+        return replace(self, plans=plans, alone=self.alone.repeated(exchanges), fp16_hook=fp16_hook)
 
 
 @cache
@@ -145,7 +150,7 @@ def manifest_of(spec: str) -> Manifest:
 
 
 def rank(target: Target) -> Ranking:
-    """Predict DDP, the RECOMMENDED specs and one host alone.
+    """Predict DDP with and without its fp16 hook, the RECOMMENDED specs, and one host alone.
 
     Example:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
@@ -156,7 +161,19 @@ def rank(target: Target) -> Ranking:
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
     of_one_host = for_workers(ALONE, target.hosts, depends_on_workers=True) if target.hosts > 1 else None
     alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
-    return Ranking(plans, alone, _autotuned_spec(plans, target))
+    return Ranking(plans, alone, _autotuned_spec(plans, target), _fp16_hook(plans[DDP], target))
+
+
+def _fp16_hook(ddp: Prediction, target: Target) -> Prediction | None:
+    """Predict DDP's all-reduce of gradients in fp16. The rounding is assumed to cost no steps, and no time."""
+    profile = target.profile
+    if profile.shards > 1:
+        return None
+    halved = replace(profile, parameters=tuple(replace(parameter, dtype="f16") for parameter in profile.parameters))
+    hook = predict_plan(DDP, manifest_of(DDP), replace(target, profile=halved))
+    if hook.bytes >= ddp.bytes:
+        return None
+    return replace(hook, spec=FP16_HOOK, fraction=hook.bytes / ddp.bytes)
 
 
 def _autotuned_spec(plans: Mapping[str, Prediction], target: Target) -> str:

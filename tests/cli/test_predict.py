@@ -11,6 +11,8 @@ from invented_efficiencies import invent
 from sample_plans import profile_of
 
 from relaxc.cli import main
+from relaxc.model.profile import estimated_profile
+from relaxc.plan.parameters import Parameter
 from relaxc.predict import efficiency
 from relaxc.predict.script_profile import ScriptProfile
 
@@ -50,8 +52,10 @@ def test_the_recommended_specs_stand_beside_ddp_and_one_host(predict: Predict) -
     rows = rows_of(out := predict("--network", "20Mbps, 1ms"))
     assert "benchmark: 2 tasks of 100 steps with 4 workers." in prose(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
-    local_steps = ["late_updates", "late_signs"]
-    assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one host alone"]
+    named = ["late_updates", "late_signs", "low_rank"]
+    assert list(rows) == ["DDP", "DDP, fp16 hook", "four_bits", "three_bits", "two_bits", *named, "one host alone"]
+    ratio, _, efficiency, sent, _ = rows["DDP, fp16 hook"]
+    assert 0.5 < float(ratio) < 0.7 and (efficiency, sent) == ("1.00", "50 %")
     assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
     assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
 
@@ -88,6 +92,23 @@ def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: in_bf16)
     rows = rows_of(predict("--network", "20Mbps, 1ms"))
     assert rows["four_bits"][3] == "24.8 %", "about 4 of 16 bits"
+    assert "DDP, fp16 hook" not in rows
+
+
+def test_low_rank_is_offered_to_a_script_that_does_not_suit_local_steps(
+    predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def output(is_sharded: bool) -> str:
+        profile = estimated_profile([Parameter(0, "matrix", (4096, 4096), "f32")], 0.1, "cuda")
+        script = ScriptProfile(profile=profile, is_wrapped=True, is_sharded=is_sharded)
+        monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
+        assert main.status(["predict", "--network", "5Mbps", "--hosts=4", "--", "true"]) == 0
+        return capsys.readouterr().out
+
+    out = output(is_sharded=False)
+    assert commands_of(out)[1] == "relaxc run --spec low_rank -- COMMAND"
+    assert "training fails if the targets differ" in prose(out) and "late_" not in out
+    assert not re.search("low_rank|fp16", output(is_sharded=True))
 
 
 def test_a_script_and_a_model_get_the_same_report(

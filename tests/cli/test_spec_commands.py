@@ -9,9 +9,9 @@ import pytest
 from cases import one_in
 
 from relaxc.cli.main import status
-from relaxc.cli.specs import RECOMMENDED
 from relaxc.compiler.spec import library
 from relaxc.predict.families import Family
+from relaxc.predict.ranking import RECOMMENDED
 
 
 def test_a_summary_is_the_first_sentence_without_its_source() -> None:

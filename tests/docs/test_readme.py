@@ -14,7 +14,6 @@ from pool import Pool
 
 import relaxc
 from relaxc.base.torch_compat.versions import OLDEST_TORCH
-from relaxc.cli import specs
 from relaxc.cli.main import status
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
 from relaxc.predict import ranking
@@ -65,7 +64,7 @@ def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
 
 @pytest.mark.optimized
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ranking.RECOMMENDED)  # The fraction of `low_rank` depends on GPT-2's shapes.
+@pytest.mark.parametrize("spec", [s for s in ranking.RECOMMENDED if s != "low_rank"])  # Its bytes depend on the shapes.
 def test_workers_send_the_bytes_of_a_recommended_spec(spec: str, pool: Pool) -> None:
     percent = float(RECOMMENDED[spec]["percent"])
     assert pool.run(percent_of_ddp, WORKERS, spec) == pytest.approx([percent] * WORKERS, rel=0.05)
@@ -90,7 +89,7 @@ def test_the_readme_shows_what_the_compiler_prints(tmp_path: Path, capsys: pytes
 
 def test_the_readme_recommends_what_relaxc_specs_recommends() -> None:
     named = re.findall(r"^\| `--spec (\w+)` \|", README, re.MULTILINE)
-    assert (*(plan.spec for plan in CANDIDATES), *named) == specs.RECOMMENDED
+    assert (*(plan.spec for plan in CANDIDATES), *named) == ranking.RECOMMENDED
 
 
 def test_the_versions_are_the_required_ones() -> None:

@@ -55,7 +55,8 @@ def test_a_slower_link_needs_a_coarser_plan(
     invent(monkeypatch)
     ranking = rank(target(network))
     assert ranking.autotuned.spec == autotuned
-    assert (ranking.much_faster and ranking.much_faster.spec) == much_faster
+    named = ranking.much_faster(["late_updates", "late_signs"])
+    assert (named and named.spec) == much_faster
 
 
 def test_automatic_mode_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:

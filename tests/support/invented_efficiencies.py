@@ -20,6 +20,7 @@ BY_SPEC = {
     DELAYED: (0.5, 0.7),
     "late_updates": (0.8, 1.0),
     "late_signs": (0.7, 0.8),
+    "low_rank": (0.4, 0.6),
     "local_sgd": (0.7, 0.8),
 }
 
