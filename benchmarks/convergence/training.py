@@ -124,7 +124,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> tuple[float, list[float
         evaluate=problem.held_out_loss,
         optimizer=lambda model: recipe.make_optimizer(trained_parameters(model)),
         schedule=recipe.rate_factor,
-        clip=recipe.clip,
+        max_grad_norm=recipe.clip,
     )
     # With this seed, a worker that trains alone draws the batches of rank 0 among all workers.
     seed = run.seed * run.task.workers if run.spec == ALONE else run.seed

@@ -120,7 +120,7 @@ def start_worker(
 
 
 def _build_runtime_and_kernels(files: KernelFiles, tensors: Iterable[torch.Tensor]) -> None:
-    """Build the runtime, and beside it the kernels for these parameters."""
+    """Build the runtime, and in parallel the kernels for these parameters."""
     trained = [tensor for tensor in tensors if tensor.requires_grad and tensor.dtype in DTYPES]
     with ThreadPoolExecutor(1) as pool:
         if trained:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from relaxc.autotune.early_build import stop_runtime_build
 from relaxc.base import resources
 from relaxc.base.background import BackgroundCall
 from relaxc.build import cache
@@ -83,6 +84,8 @@ class PlanBuild:
         if built := _find_cached(request):
             self._open(built)
         else:
+            if not is_idle:
+                stop_runtime_build()
             self._call = BackgroundCall(f"{__name__}:build", request, BuildResult, is_idle)
 
     @property
@@ -128,7 +131,7 @@ def architectures_of(device: torch.device) -> tuple[str, ...]:
 
 def build(request: BuildRequest) -> BuildResult:
     """Build the plan and the runtime. The process of a `PlanBuild` runs this function."""
-    runtime, folder = side_by_side(partial(build_runtime, torch=request.torch), partial(_build_plan, request))
+    runtime, folder = run_in_parallel(partial(build_runtime, torch=request.torch), partial(_build_plan, request))
     return BuildResult(str(folder), str(runtime))
 
 
@@ -139,8 +142,8 @@ def _build_plan(request: BuildRequest) -> Path:
         # A file in the working directory must not hide a spec of the library.
         source = pipeline.read_spec(resources.folder("specs") / f"{request.spec}.relax")
         # On a GPU, only the self-test and offloading need the CPU's kernels.
-        needs_compiler = not request.architectures
-        targets = Targets(architectures=request.architectures, dtypes=request.dtypes, needs_compiler=needs_compiler)
+        require_compiler = not request.architectures
+        targets = Targets(architectures=request.architectures, dtypes=request.dtypes, require_compiler=require_compiler)
         compiled = driver.compile_plan(source, {}, Path(source.name).name, targets=targets)
         shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
 
@@ -150,19 +153,19 @@ def _build_plan(request: BuildRequest) -> Path:
 def build_default_plans(dtypes: tuple[str, ...] = ("f32",), architectures: Sequence[str] = ()) -> None:
     """Build the runtime and each of the autotuner's candidates, in this process.
 
-    The plans are for parameters of `dtypes`, which are sorted, on CPUs and on GPUs of each of the `architectures`.
-    Raises BuildError (RX05).
+    The plans are for parameters of `dtypes`, on CPUs and on GPUs of each of the `architectures`. `dtypes` must be
+    sorted, since it is a part of the cache's key. Raises BuildError (RX05).
     """
     torch = torch_flags()
 
     def build_candidate(spec: str) -> None:
-        for of_device in ((), *((architecture,) for architecture in architectures)):
-            _build_plan(BuildRequest(spec, dtypes, of_device, torch))
+        for device_architectures in ((), *((architecture,) for architecture in architectures)):
+            _build_plan(BuildRequest(spec, dtypes, device_architectures, torch))
 
-    side_by_side(partial(build_runtime, torch=torch), *(partial(build_candidate, each.spec) for each in CANDIDATES))
+    run_in_parallel(partial(build_runtime, torch=torch), *(partial(build_candidate, each.spec) for each in CANDIDATES))
 
 
-def side_by_side(*builds: Callable[[], Result]) -> list[Result]:
+def run_in_parallel(*builds: Callable[[], Result]) -> list[Result]:
     """Run each build in a thread, and return the results. The compilers that they wait for don't hold the GIL."""
     with ThreadPoolExecutor(len(builds)) as pool:
         return list(pool.map(lambda build: build(), builds))

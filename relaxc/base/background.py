@@ -33,8 +33,8 @@ IDLE = "--idle"
 
 CORE_TIMES = Path("/proc/stat")
 PROCESSES = Path("/proc")
-TIME_FIELDS, POLICY_FIELD = slice(11, 15), 38
-"""The positions of utime, stime, cutime and cstime, and of the scheduling policy, after the name in /proc/PID/stat."""
+TIME_FIELDS, CORE_FIELD, POLICY_FIELD = slice(11, 15), 36, 38
+"""Positions in /proc/PID/stat, after the name: of the four processor times, the last core, and the policy."""
 ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
@@ -66,15 +66,15 @@ def _idle_seconds() -> float:
 
 
 def _seconds_at_idle_priority() -> float:
-    """Return the processor time of all processes with the idle priority, and of their finished children.
+    """Return the processor time of idle-priority processes on usable cores, with that of their finished children.
 
-    The runtime's build may have started before the training, and it takes only time that is spare.
+    This time counts as spare. Otherwise the runtime's early build would make the cores look busy.
     """
-    ticks = 0
-    for file in PROCESSES.glob("[0-9]*/stat"):
-        with suppress(OSError):  # The process has just ended.
-            fields = file.read_bytes().rpartition(b")")[2].split()
-            if int(fields[POLICY_FIELD]) == os.SCHED_IDLE:
+    ticks, usable = 0, os.sched_getaffinity(0)
+    for process in filter(str.isdigit, os.listdir(PROCESSES) if PROCESSES.is_dir() else ()):  # noqa: PTH208
+        with suppress(OSError):  # The process has just ended. `Path.glob` would raise an error for it.
+            fields = (PROCESSES / process / "stat").read_bytes().rpartition(b")")[2].split()
+            if int(fields[POLICY_FIELD]) == os.SCHED_IDLE and int(fields[CORE_FIELD]) in usable:
                 ticks += sum(map(int, fields[TIME_FIELDS]))
     return ticks / os.sysconf("SC_CLK_TCK")
 

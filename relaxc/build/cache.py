@@ -157,7 +157,7 @@ def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report
 
 
 def _lock_name(key: str) -> str:
-    """Return the name of a build's lock. No other build waits for one with the idle priority, which may starve."""
+    """Return the name of a build's lock. Idle-priority builds may starve, so they have a lock of their own."""
     from relaxc.base.background import has_idle_priority  # imported here to keep cache hits fast
 
     return f".{key}.idle" if has_idle_priority() else f".{key}.lock"

@@ -12,6 +12,8 @@ import re
 import shlex
 import shutil
 import subprocess
+import threading
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -195,6 +197,18 @@ def missing_flags(required: str) -> tuple[str, ...]:
     return missing_instructions(cpu, this_cpu()) if missing_instructions(cpu, cpu_from_system()) else ()
 
 
+def max_jobs() -> int | None:
+    """Return the user's limit for the compilers that run at once, which is MAX_JOBS as for torch's extensions."""
+    limit = os.environ.get("MAX_JOBS", "")
+    return max(int(limit), 1) if limit.isdigit() else None
+
+
+@cache
+def _job_slots(limit: int | None) -> AbstractContextManager[object]:
+    """Return the semaphore that all builds of this process share."""
+    return nullcontext() if limit is None else threading.Semaphore(limit)
+
+
 def compile_file(compiler: Compiler, arguments: list[str], folder: Path, log: Path) -> None:
     """Run the compiler in `folder`. If it fails, its output is written to `log`.
 
@@ -202,15 +216,16 @@ def compile_file(compiler: Compiler, arguments: list[str], folder: Path, log: Pa
     """
     command = [*compiler.command, *arguments]
     try:
-        result = subprocess.run(
-            command,
-            cwd=folder,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            check=False,
-        )
+        with _job_slots(max_jobs()):
+            result = subprocess.run(
+                command,
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                check=False,
+            )
     except OSError as error:
         raise BuildError("RX0501", f"{compiler.command[0]} can't be run: {error.strerror}", INSTALL) from error
     status = result.returncode

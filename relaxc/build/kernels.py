@@ -98,10 +98,7 @@ def _code(source: str) -> str:
 
 
 def build_kernels_for(source: str, plan: Manifest, dtypes: Collection[str]) -> Path:
-    """Like `build_kernels`, for the kernels of a plan that serve parameters of `dtypes`.
-
-    A cached library with the kernels of all dtypes serves as well.
-    """
+    """Like `build_kernels`, but build only the kernels for `dtypes`. Reuse a cached library with all dtypes."""
     return find_cached_kernels(source) or build_kernels(only_for_dtypes(source, plan, dtypes))
 
 
@@ -157,10 +154,7 @@ def build_cubin(source: str, architecture: str, major: int | None = None) -> Pat
 def build_cubin_for(
     source: str, plan: Manifest, dtypes: Collection[str], architecture: str, major: int | None = None
 ) -> Path:
-    """Like `build_cubin`, for the kernels of a plan that serve parameters of `dtypes`.
-
-    A cached cubin with the kernels of all dtypes serves as well.
-    """
+    """Like `build_cubin`, but build only the kernels for `dtypes`. Reuse a cached cubin with all dtypes."""
     if entry := cache.lookup(CUBIN_KIND, _cubin_key(source, architecture, nvrtc.find(major, architecture))):
         return entry / CUBIN
     return build_cubin(cuda_for_dtypes(source, plan, dtypes), architecture, major)
@@ -260,8 +254,8 @@ class Targets:
     architectures: tuple[str, ...] = ()
     dtypes: tuple[str, ...] = ALL_DTYPES
     """The binaries have kernels only for parameters of these dtypes."""
-    needs_compiler: bool = True
-    """Whether a missing C++ compiler is an error. Otherwise the plan then has no library for the CPU."""
+    require_compiler: bool = True
+    """If it is False, a missing C++ compiler is no error, and the plan gets no library for the CPU."""
 
 
 def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:

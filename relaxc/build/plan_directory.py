@@ -92,7 +92,7 @@ def _why_library_is_unusable(plan: Manifest, dtypes: Collection[str]) -> str | N
     if not plan.cpu:
         return "has no kernels for CPUs"
     if flags := missing_flags(plan.cpu):
-        return f"was compiled for a processor with {', '.join(flags)}"
+        return f"needs {', '.join(flags)}, which this CPU lacks"
     if missing := sorted(set(dtypes) - set(plan.cpu_dtypes)):
         return f"has no CPU kernels for {' and '.join(missing)}"
     return None

@@ -23,7 +23,7 @@ from relaxc.base import resources
 from relaxc.base.torch_compat.versions import pybind_defines, refuse_old_torch
 from relaxc.build import cache
 from relaxc.build.cache import Report, on_any_rank, on_stderr
-from relaxc.build.compiler import Compiler, compile_file, find
+from relaxc.build.compiler import Compiler, compile_file, find, max_jobs
 from relaxc.errors import BuildError
 
 MODULE = "relaxc_runtime"
@@ -70,7 +70,7 @@ def import_torch() -> ModuleType:
 def torch_flags() -> TorchFlags:
     """Return the flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old.
 
-    It avoids `torch.__config__.show()`, which initializes CUDA. A script may still fork or set CUDA_VISIBLE_DEVICES.
+    It avoids `torch.__config__.show()`, which initializes CUDA, since a script may later fork or choose its GPUs.
     """
     torch = import_torch()
     refuse_old_torch(torch.__version__)
@@ -79,7 +79,8 @@ def torch_flags() -> TorchFlags:
     git = str(torch.version.git_version)
     python = str(sysconfig.get_config_var("SOABI"))
     libraries = (folder / "lib" / f"lib{name}.so" for folder in folders for name in LIBRARIES)
-    sizes = [str(file.stat().st_size) for file in libraries if file.is_file()]  # conda's builds share their version
+    # Different builds of conda have the same version, so the sizes of the libraries tell them apart.
+    sizes = [str(file.stat().st_size) for file in libraries if file.is_file()]
     return TorchFlags(
         version=str(torch.__version__),
         binary=cache.key_of([torch.__version__, git, *sizes, python, platform.machine(), str(abi)]),
@@ -305,5 +306,4 @@ def openmp_flags(compiler: Compiler) -> list[str]:
 def parallel_jobs(units: int) -> int:
     """Return how many compilers to run at once: one for each core, at most MAX_JOBS, as for torch's extensions."""
     cores = resources.usable_cores()
-    limit = os.environ.get("MAX_JOBS", "")
-    return max(1, min(units, cores, int(limit) if limit.isdigit() else cores))
+    return max(1, min(units, cores, max_jobs() or cores))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from relaxc.autotune.builds import architectures_of, build_default_plans, side_by_side
+from relaxc.autotune.builds import architectures_of, build_default_plans, run_in_parallel
 from relaxc.build import cache
 from relaxc.build.kernels import ALL_DTYPES, Targets, targets_of
 from relaxc.build.runtime_library import import_torch
@@ -21,9 +21,9 @@ def prebuild(specs: list[str], arch: str | None) -> int:
     sources = [spec_commands.read_spec(spec) for spec in specs]
     for source in sources:  # A mistake must not show only after minutes.
         spec_commands.check_spec(source, {})
-    architectures = _of_this_host() if arch is None else targets_of(["cuda"], arch.split(",")).architectures
+    architectures = _local_architectures() if arch is None else targets_of(["cuda"], arch.split(",")).architectures
     targets = Targets(architectures=architectures)
-    side_by_side(
+    run_in_parallel(
         partial(build_default_plans, ALL_DTYPES, architectures),
         *(partial(driver.compile_plan, s, {}, spec_commands.plan_name(s), targets=targets) for s in sources),
     )
@@ -32,11 +32,11 @@ def prebuild(specs: list[str], arch: str | None) -> int:
     print(f"  plans:   {', '.join(names)}")
     print(f"  kernels: for {' and '.join(['this CPU', *architectures])}")
     if not architectures and import_torch().version.cuda:
-        print("this host shows no GPU. To build kernels for one, name its architecture: --arch sm_90")
+        print("no GPU was found. To build kernels for one, name its architecture: --arch sm_90")
     return spec_commands.OK
 
 
-def _of_this_host() -> tuple[str, ...]:
+def _local_architectures() -> tuple[str, ...]:
     """Return the architectures of this host's GPUs."""
     torch = import_torch()
     devices = (torch.device("cuda", index) for index in range(torch.cuda.device_count()))

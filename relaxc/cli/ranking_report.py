@@ -30,11 +30,13 @@ class RankingReport:
     """The last sentences of the report, which say what was measured and assumed."""
     suits_local_steps: bool = True
     """If it is False, the report leaves out the specs with local steps."""
+    suits_low_rank: bool = True
+    """If it is False, the report leaves out `low_rank`."""
     condition: str = ""
     """A sentence that says what the script needs for the prediction to hold. It may be empty."""
 
     def print(self) -> None:
-        default, named = self.ranking.autotuned, self._named
+        default, named = self.ranking.autotuned, self._suggested
         print(_paragraph(self._answer(), self.condition), end="\n\n")
         model_options.console().print(self._table(), "")
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
@@ -43,16 +45,15 @@ class RankingReport:
         print(_paragraph(*self._legend(), *self.notes))
 
     @property
-    def _named_specs(self) -> list[str]:
+    def _eligible_specs(self) -> list[str]:
         """The recommended specs for `--spec` with which the script can train."""
-        if self.suits_local_steps:
-            return [*(each.spec for each in LOCAL_STEPS), LOW_RANK]
-        return [] if self.is_sharded else [LOW_RANK]  # The script may use ZeRO, which has no matrix operations.
+        local_steps = [each.spec for each in LOCAL_STEPS] if self.suits_local_steps else []
+        return [*local_steps, LOW_RANK] if self.suits_low_rank else local_steps
 
     @property
-    def _named(self) -> Prediction | None:
-        """The named spec that is much faster than automatic mode, if there is one."""
-        return self.ranking.much_faster(self._named_specs)
+    def _suggested(self) -> Prediction | None:
+        """The named spec that is much faster than the autotuner's pick, if there is one."""
+        return self.ranking.much_faster(self._eligible_specs)
 
     @property
     def _hosts(self) -> int:
@@ -64,13 +65,13 @@ class RankingReport:
         return "hybrid sharding" if self.is_sharded else "DDP"
 
     def _command(self, plan: Prediction) -> str:
-        return " ".join(["relaxc run", *self.run_options, *(["--spec", plan.spec] if plan is self._named else [])])
+        return " ".join(["relaxc run", *self.run_options, *(["--spec", plan.spec] if plan is self._suggested else [])])
 
     # --- sentences
 
     def _answer(self) -> str:
         """Return a sentence that says whether the hosts train faster than one host alone."""
-        default, named = self.ranking.autotuned, self._named
+        default, named = self.ranking.autotuned, self._suggested
         if self._hosts == 1:
             return f"With `{self._command(default)}`, one host reaches a given loss {self._over_baseline(default)}."
         if self._speed_up(default) > 1 + TOLERANCE:
@@ -121,7 +122,7 @@ class RankingReport:
     def _rows(self) -> list[Prediction]:
         ranking = self.ranking
         hook = None if self.is_sharded else ranking.fp16_hook
-        specs = (*(each.spec for each in CANDIDATES), *self._named_specs)
+        specs = (*(each.spec for each in CANDIDATES), *self._eligible_specs)
         rows = (ranking.ddp, hook, *(ranking.plans[spec] for spec in specs), ranking.alone)
         return [plan for plan in rows if plan is not None and plan.efficiency is not None]
 
@@ -149,7 +150,7 @@ def _risks(spec: str) -> str:
     if spec == LOW_RANK:
         return (
             "With this spec, the gradients are averaged at a low rank. It suits large transformers. Small models may "
-            "end at a higher loss, and training fails if the targets differ greatly in scale."
+            "end at a higher loss, and training can fail silently if regression targets aren't normalized."
         )
     change = next(each.change for each in LOCAL_STEPS if each.spec == spec)
     return f"With this spec, {change}, so your final loss may be higher. It does worse with non-IID data."

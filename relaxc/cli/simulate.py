@@ -27,7 +27,7 @@ CHART_HEIGHT = 14
 
 @dataclass(frozen=True)
 class SimulateOptions:
-    """The options of the command line. For each that is None, the spec's `cluster` or the task has a value."""
+    """The options of the command line. `workers` defaults to the spec's `cluster`, and `rate` to the task's."""
 
     spec: str
     task: str

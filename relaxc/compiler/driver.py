@@ -118,7 +118,7 @@ def build(
     binaries can't be built.
     """
     dtypes = sorted({parameter.dtype for parameter in parameters}) if parameters else ["f32"]
-    compiled_for = targets or Targets(dtypes=tuple(dtypes), needs_compiler=False)
+    compiled_for = targets or Targets(dtypes=tuple(dtypes), require_compiler=False)
 
     def write(folder: Path) -> None:
         text = with_settings(checked.spec.source, settings)
@@ -200,7 +200,7 @@ def _cpu_library(sources: PlanSources, targets: Targets) -> Path | None:
     try:
         return build_kernels_for(sources.kernels, sources.manifest, targets.dtypes) if targets.cpu else None
     except BuildError as error:
-        if error.code != "RX0501" or targets.needs_compiler:
+        if error.code != "RX0501" or targets.require_compiler:
             raise
         return None
 

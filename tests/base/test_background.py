@@ -95,6 +95,7 @@ def test_the_time_of_a_process_with_the_idle_priority_is_spare(tmp_path: Path, m
         [sys.executable, "-c", "input(sum(range(10**7)))"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         process.stdout.read(1)
+        (tmp_path / "2").mkdir()  # a process that has just ended
         (tmp_path / "1").symlink_to(f"/proc/{process.pid}")
         before = background._seconds_at_idle_priority()
         background.make_idle(process.pid)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from relaxc.build import compiler
 from relaxc.errors import BuildError
 
-needs_compiler = pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
+require_compiler = pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
 
 
 def script(path: Path, body: str) -> Path:
@@ -18,7 +19,7 @@ def script(path: Path, body: str) -> Path:
     return path
 
 
-@needs_compiler
+@require_compiler
 def test_finds_gcc_and_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CXX", raising=False)
     found = compiler.find()
@@ -26,7 +27,7 @@ def test_finds_gcc_and_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found.cpu.architecture == compiler.cpu_from_system().architecture
 
 
-@needs_compiler
+@require_compiler
 def test_this_machine_has_all_instructions_that_the_compiler_uses() -> None:
     """Flags from the compiler and from /proc/cpuinfo have equal names. Otherwise a new plan would not run here."""
     assert compiler.missing_instructions(compiler.find().cpu, compiler.cpu_from_system()) == ()
@@ -51,7 +52,7 @@ def test_the_error_names_a_cxx_that_does_not_work(monkeypatch: pytest.MonkeyPatc
     assert "unset" in (caught.value.help or "")
 
 
-@needs_compiler
+@require_compiler
 def test_cxx_may_have_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", "env g++")
     assert compiler.find().command == ("env", "g++")
@@ -99,3 +100,11 @@ def test_the_message_of_a_failure_without_output(tmp_path: Path) -> None:
         compile_error(tmp_path, "raise SystemExit(3)").message
         == "gcc 0 failed: it ended with status 3 and without output"
     )
+
+
+def test_max_jobs_limits_the_compilers_of_all_builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MAX_JOBS", "1")
+    fails_beside_another = ("sh", "-ec", "mkdir running; sleep 0.05; rmdir running")
+    fake = compiler.Compiler(fails_beside_another, "fake", compiler.cpu_from_system())
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: compiler.compile_file(fake, [], tmp_path, tmp_path / "log"), range(3)))

@@ -29,6 +29,7 @@ USES_OF_A_SPEC = [
     ["format", "SPEC"],
     ["new", "copy", "--from", "SPEC"],
     ["compile", "SPEC"],
+    ["prebuild", "SPEC"],
     ["explain", "SPEC"],
     ["explain", "SPEC", *MODEL, "--network", "1Gbps"],
     ["simulate", "SPEC", *SIMULATION],
@@ -40,6 +41,7 @@ USES_OF_A_SPEC = [
 def in_a_folder_with_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
     monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: profile)
+    monkeypatch.setattr("relaxc.cli.prebuild.build_default_plans", lambda *_: None)
     invent(monkeypatch)
     monkeypatch.chdir(tmp_path)
 

@@ -98,23 +98,23 @@ def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyP
 def test_low_rank_is_offered_to_a_script_that_does_not_suit_local_steps(
     predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def output(is_sharded: bool) -> str:
+    def output(**facts: bool) -> str:
         profile = estimated_profile([Parameter(0, "matrix", (4096, 4096), "f32")], 0.1, "cuda")
-        script = ScriptProfile(profile=profile, is_wrapped=True, is_sharded=is_sharded)
+        script = ScriptProfile(profile=profile, is_wrapped=True, **facts)
         monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
         assert main.status(["predict", "--network", "5Mbps", "--hosts=4", "--", "true"]) == 0
         return capsys.readouterr().out
 
-    out = output(is_sharded=False)
+    out = output(suits_low_rank=True)
     assert commands_of(out)[1] == "relaxc run --spec low_rank -- COMMAND"
-    assert "training fails if the targets differ" in prose(out) and "late_" not in out
-    assert not re.search("low_rank|fp16", output(is_sharded=True))
+    assert "training can fail silently" in prose(out) and "late_" not in out
+    assert "low_rank" not in output() and "fp16" not in output(is_sharded=True)
 
 
 def test_a_script_and_a_model_get_the_same_report(
     predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True)
+    script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True, suits_low_rank=True)
     monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
     for_model = prose(predict("--network", "5Mbps"))
     for size in ("--hosts=4", "--workers=4"):
@@ -168,5 +168,5 @@ def test_the_efficiencies_are_for_the_number_of_hosts(
 ) -> None:
     monkeypatch.setattr(efficiency, "shipped", SHIPPED)
     text = prose(predict("--network", "5Mbps, 1ms", workers=hosts))
-    assert f"steps with {workers} workers (late_updates, late_signs, one host alone)" in text
+    assert f"steps with {workers} workers (late_updates, late_signs, low_rank" in text
     assert ("is extrapolated" in text) == (hosts > workers)

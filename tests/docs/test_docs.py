@@ -118,7 +118,7 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
 def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Path) -> None:
     page = list(blocks(ROOT / "docs" / "tutorial-spec.md"))
     (command,) = (shlex.split(block.text) for block in page if block.text.startswith("relaxc simulate"))
-    for block in (block for block in page if block.file in ("gentle.relax", "task.py")):
+    for block in (block for block in page if block.file in ("gentle.relax", "my_model.py")):
         save(block, tmp_path / block.file)
     run(shlex.join([*command, "-o", "losses.json"]), tmp_path)
     curves = json.loads((tmp_path / "losses.json").read_text())["curves"]

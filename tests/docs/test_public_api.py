@@ -86,7 +86,8 @@ def test_a_docstring_has_its_sections(name: str) -> None:
     assert documented == [a for a in signature.parameters if a != "self"], "list each argument under `Args:`"
     if not re.fullmatch(r"None|(Iterator|AbstractContextManager)\[None\]", str(signature.return_annotation)):
         assert section(docstring, "Returns") or section(docstring, "Yields"), "describe the result under `Returns:`"
-    if raises_itself(function) or re.search(r"RX\d\d", docstring):
+    checks = getattr(PUBLIC[name], "__post_init__", function)  # The `__init__` of a dataclass has no source.
+    if raises_itself(checks) or re.search(r"RX\d\d", docstring):
         assert section(docstring, "Raises"), "list the errors under `Raises:`"
     assert ">>> " in section(docstring, "Example"), "add an `Example:` with `>>>`; this file lists the names it may use"
 

@@ -20,7 +20,12 @@ from torch.optim.optimizer import Optimizer
 from relaxc.autotune.watched_model import USES_SIDE_STREAM, uses_side_stream
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, shard_position
-from relaxc.integrations.autotuned import allows_local_steps, has_plain_steps, unsupported_ranks_reason
+from relaxc.integrations.autotuned import (
+    allows_local_steps,
+    allows_named_spec,
+    has_plain_steps,
+    unsupported_ranks_reason,
+)
 from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.ddp.models import unsupported_module_error, unsupported_reducer_error
 from relaxc.integrations.ddp.weights import ignored_names
@@ -171,8 +176,12 @@ class TrainedModels:
         """The advice for a script whose mesh `--shards` would refuse, or an empty string."""
         return OWN_MESH if any(map(unsupported_mesh_reason, self.fsdp_groups.values())) else ""
 
+    def suit_low_rank(self) -> bool:
+        """Whether a named spec with matrix operations could train the models. relaxc has none for ZeRO."""
+        return not (self.engines or self._has_torchscript) and all(map(allows_named_spec, self.wrappers))
+
     def suit_local_steps(self) -> bool:
-        if self.engines or self._has_torchscript or not all(map(allows_local_steps, self.wrappers)):
+        if not self.suit_low_rank() or not all(map(allows_local_steps, self.wrappers)):
             return False
         return has_plain_steps(list(self.tensors.values()))
 

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from relaxc.autotune.early_build import start_runtime_build
 from relaxc.autotune.summary import note_optimizer_step
 from relaxc.base.log import warn_once
 from relaxc.base.run_environment import MARKER
@@ -24,7 +25,6 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.ddp.wrapper import DistributedDataParallel
 from relaxc.integrations.find_optimizers import skip_search_for_older_objects
 from relaxc.integrations.hsdp import flat_mesh
-from relaxc.integrations.run.early_build import start_runtime_build
 from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unsupported_library
 
 REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")

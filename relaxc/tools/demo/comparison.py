@@ -17,7 +17,7 @@ from typing import NamedTuple
 from relaxc.autotune.builds import build_default_plans
 from relaxc.base.supervisor import supervised
 from relaxc.base.units import format_seconds
-from relaxc.tools.demo.other_load import free_cores
+from relaxc.tools.demo.other_load import record_free_cores
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 
 SCRIPT = Path(__file__).with_name("train.py")
@@ -39,7 +39,7 @@ BUILD = [sys.executable, "-c", "from relaxc.autotune.builds import build_default
 NICENESS = 10
 STEPS_TO_AVERAGE = 40
 MIN_FREE_FRACTION = 0.75
-"""The demo gives a verdict only if other programs have left this fraction of a core for each host."""
+"""The fraction of a core for each host that must be free for the demo to report speed-ups."""
 
 
 class Evaluation(NamedTuple):
@@ -87,16 +87,17 @@ def _compare(network: str, steps: int | None, folder: Path) -> None:
     else:
         on_hosts, training = ["relaxc", "hosts", "--network", network, "--"], ["python", *script]
         options = ["--report", str(report)]
-    ddp = _run_while_building([*on_hosts, *training])
     cores: list[float] = []
-    with free_cores(cores):
+    with record_free_cores(cores):
+        ddp = _run_while_building([*on_hosts, *training])
+    with record_free_cores(cores):
         autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
     print("\nThe third run is decentralized SGD on a ring. The demo compiles it from a spec of one line.")
     _run(["relaxc", "compile", SPEC, "-o", plan])
-    with free_cores(cores):
+    with record_free_cores(cores):
         compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
     print("\nThe last run is one host alone, with the same global batch.")
-    with free_cores(cores):
+    with record_free_cores(cores):
         alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
     plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
@@ -162,10 +163,10 @@ def summary(runs: Runs, steps_before_switch: int, has_links: bool, is_busy: bool
     }
     if not has_links:
         conclusion = "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
-    elif not steps_before_switch:
-        conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."
     elif is_busy:
         conclusion = "Other programs took much of the CPU, so these times say little. Run the demo on a quiet machine."
+    elif not steps_before_switch:
+        conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."
     else:
         conclusion = "\n".join(_speed_ups(*seconds))
     lines = [f"{title:32}" + "".join(f"{cell:>16}" for cell in cells) for title, cells in rows.items()]

@@ -11,14 +11,14 @@ BUSY_COLUMNS = (1, 2, 3, 8)
 
 
 @contextmanager
-def free_cores(found: list[float]) -> Iterator[None]:
-    """Append to `found` the mean number of cores that other programs have left free during the block.
+def record_free_cores(samples: list[float]) -> Iterator[None]:
+    """Append to `samples` the mean number of cores that other programs have left free during the block.
 
     The block must wait for the processes that it starts, or their time counts as that of other programs.
     """
     start, of_others = time.monotonic(), _seconds_of_others()
     yield
-    found.append(len(os.sched_getaffinity(0)) - (_seconds_of_others() - of_others) / (time.monotonic() - start))
+    samples.append(len(os.sched_getaffinity(0)) - (_seconds_of_others() - of_others) / (time.monotonic() - start))
 
 
 def _seconds_of_others() -> float:

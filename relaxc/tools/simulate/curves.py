@@ -93,6 +93,8 @@ def _describe(curve: Curve) -> str:
     if curve.diverged is not None:
         return f"{curve.name} diverges: its loss is not finite after {curve.diverged} iterations"
     start, end = curve.points[0].mean, curve.last
+    if all(point.mean == start for point in curve.points):
+        return f"{curve.name}: the loss stays at {start:.4g}; check that `evaluate` uses the model that it gets"
     verb = "goes" if end < start else "does not converge: it goes"
     rose = f", after a low of {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
     return f"{curve.name}: the loss {verb} from {start:.4g} to {end:.4g}{rose}; workers end {curve.spread:.2g} apart"

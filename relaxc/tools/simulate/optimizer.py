@@ -16,6 +16,7 @@ from relaxc.compiler.reference.vectorized import Rows
 from relaxc.errors import ModelError
 from relaxc.model.training_objects import SECOND_MOMENT, setting_of, state_key
 from relaxc.plan.parameters import Parameter
+from relaxc.tools.simulate.task import user_code
 
 MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
 """Makes the optimizer of one worker from its parameters by name."""
@@ -25,11 +26,11 @@ ELEMENTWISE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 WARM_UP = 0.1
 """The fraction of the run in which `warm_up_and_cosine` raises the learning rate."""
 FINAL_FACTOR = 0.05
-"""The last factor of the learning rate in `warm_up_and_cosine`."""
+"""The last multiplier of `warm_up_and_cosine`."""
 
 
 def warm_up_and_cosine(iteration: int, iterations: int) -> float:
-    """Return the factor of the learning rate in an iteration, which counts from 0: a warm-up, then a cosine decay."""
+    """Return the learning rate multiplier of an iteration, which counts from 0: a warm-up, then a cosine decay."""
     warm_up = max(1, round(WARM_UP * iterations))
     if iteration < warm_up:
         return (iteration + 1) / warm_up
@@ -46,7 +47,7 @@ class TorchOptimizer:
         rate: A learning rate that replaces the rates of all parameter groups, or None.
 
     Attributes:
-        factor: The factor of the learning rate in the current iteration. The simulation sets it.
+        factor: The learning rate multiplier of the current iteration. The simulation sets it.
 
     Raises:
         ModelError: RX0452 if the optimizer that `make` returns lacks a parameter.
@@ -101,7 +102,7 @@ class TorchOptimizer:
 
 
 class _Instance:
-    """One optimizer of torch. Its parameters hold values only during a step."""
+    """Wraps one torch optimizer. `step` points a parameter at the caller's array before it updates it."""
 
     def __init__(self, make: MakeOptimizer, parameters: Sequence[Parameter], rate: float | None) -> None:
         self.tensors = [nn.Parameter(torch.zeros(p.shape)) for p in parameters]
@@ -116,7 +117,11 @@ class _Instance:
                     "return an optimizer for all parameters of the model that `optimizer` gets as its argument",
                 )
         self.groups = [group_of[id(tensor)] for tensor in self.tensors]
-        self.rates = [float(group["lr"]) if rate is None else rate for group in self.groups]
+        if any("initial_lr" in group for group in groups):
+            help = "give the task a `schedule` instead, since the simulation steps no scheduler"
+            raise ModelError("RX0452", "the task's optimizer has a learning-rate scheduler", help)
+        with user_code("reading the task's learning rate", "give the optimizer a learning rate, or pass --lr"):
+            self.rates = [float(group["lr"]) if rate is None else rate for group in self.groups]
 
     def step(self, parameter: Parameter, weight: Array, grad: Array, factor: float) -> Array:
         """Update `weight` in place and return it. The optimizer skips the other parameters, which have no `.grad`."""
@@ -125,6 +130,7 @@ class _Instance:
         tensor.data = torch.from_numpy(weight).view(shape)
         tensor.grad = torch.from_numpy(grad).view(shape)
         self.groups[parameter.index]["lr"] = factor * self.rates[parameter.index]
-        self.optimizer.step()
+        with user_code("a step of the task's optimizer", "use an optimizer for dense gradients that needs no closure"):
+            self.optimizer.step()
         tensor.grad = None
         return weight

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from relaxc.compiler.numerics.functions import Array
 from relaxc.errors import ModelError
-from relaxc.tools.simulate.task import SimulationTask, user_code
+from relaxc.tools.simulate.task import SimulationTask, seed_generators, user_code
 
 EVALUATION_SEED = 1
 """Each evaluation draws the same random numbers."""
@@ -28,7 +28,7 @@ class Replica:
         self.batch_losses: list[float] = []
         self._task = task
         self._parameters = [nn.Parameter(p.detach()) for p in trained_parameters(task.model)]
-        self._model = copy_with(task.model, self._parameters)
+        self._model = copy_with(task.model, self._parameters).train()
         self._batches = _epochs(task, rank)
 
     def gradients(self, weights: Sequence[Array]) -> list[Array]:
@@ -50,8 +50,9 @@ class Replica:
     def evaluate(self, weights: Sequence[Array]) -> float:
         """Return the task's evaluation loss at `weights`."""
         self._load(weights)
-        model = copy_with(self._model, self._parameters).eval()  # The training keeps its buffers and its modes.
-        torch.manual_seed(EVALUATION_SEED)
+        # Evaluate a copy, so that the buffers and the mode of the trained model don't change.
+        model = copy_with(self._model, self._parameters).eval()
+        seed_generators(EVALUATION_SEED)
         help = "pass a function that takes a model, and returns a number"
         with user_code("the task's `evaluate`", help), torch.no_grad():
             return float(self._task.evaluate(model))
@@ -67,8 +68,13 @@ def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
 
 def copy_with(model: nn.Module, trained: Iterable[nn.Parameter]) -> nn.Module:
     """Return a copy of `model` whose trained parameters are `trained`. It shares the frozen parameters."""
-    replacements = {id(parameter): parameter for parameter in model.parameters()}
-    replacements.update(zip(map(id, trained_parameters(model)), trained, strict=True))
+    replacements: dict[int, Any] = {id(parameter): parameter for parameter in model.parameters()}
+    for original, parameter in zip(trained_parameters(model), trained, strict=True):
+        vars(parameter).update(vars(original))  # An optimizer's groups may depend on attributes of the parameters.
+        replacements[id(original)] = parameter
+    # deepcopy refuses results of autograd, such as a stored auxiliary loss or the weight of `spectral_norm`.
+    attributes = (value for module in model.modules() for value in vars(module).values())
+    replacements |= {id(value): value.detach() for value in attributes if isinstance(value, Tensor) and value.grad_fn}
     with user_code("copying the task's model", "pass a model that copy.deepcopy can copy"):
         return copy.deepcopy(model, replacements)
 

@@ -20,8 +20,8 @@ from relaxc.compiler.reference.vectorized import Rows, VectorizedInterpreter, ru
 from relaxc.errors import ModelError
 from relaxc.model.parameters import read_parameters
 from relaxc.tools.simulate.optimizer import TorchOptimizer
-from relaxc.tools.simulate.replica import Replica, as_array, copy_with
-from relaxc.tools.simulate.task import SimulationTask, user_code
+from relaxc.tools.simulate.replica import Replica, as_array, copy_with, trained_parameters
+from relaxc.tools.simulate.task import SimulationTask, seed_generators, user_code
 
 SLOWEST, FASTEST = 1.3, 0.7
 """The iteration times of workers that are not in lockstep, as multiples of the mean time."""
@@ -44,7 +44,7 @@ class Simulation:
         done: The number of finished iterations.
 
     Raises:
-        ModelError: (RX04) No plan can serve the model, or the task is invalid. The methods raise it too.
+        ModelError: (RX04) The model is unsupported, or the task is invalid. The methods raise it too.
     """
 
     vectorized_interpreter = VectorizedInterpreter
@@ -74,7 +74,7 @@ class Simulation:
         if runs_in_lockstep(program):
             loop = self._vectorized
         else:
-            loop = self._at_own_speed if _all_asynchronous(program) else self._in_lockstep
+            loop = self._at_own_speed if _all_asynchronous(program) else self._with_mixed_exchanges
         for weights in loop(program, [rows[0] for rows in self.weights], iterations):
             self.weights, self.done = weights, self.done + 1
             yield self.done
@@ -93,55 +93,61 @@ class Simulation:
     def _vectorized(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
         """Run a program without asynchronous exchanges."""
         world = self.vectorized_interpreter(
-            program, self.parameters, self._workers, SEED, initial, self.optimizer, self._task.clip
+            program, self.parameters, self._workers, SEED, initial, self.optimizer, self._task.max_grad_norm
         )
         for iteration in iterations:
             own = zip(*(world.rows(p.index) for p in self.parameters), strict=True)
-            gradients = [self._begin_iteration(rank, iteration, weights) for rank, weights in enumerate(own)]
+            gradients = [self._compute_gradients(rank, iteration, weights) for rank, weights in enumerate(own)]
             with np.errstate(all="ignore"):
                 world.advance(_stacked(gradients))
             yield [world.rows(p.index) for p in self.parameters]
 
-    def _in_lockstep(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
+    def _with_mixed_exchanges(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
         """Run a program with both synchronous and asynchronous exchanges. The latter arrive one iteration later."""
-        clip = self._task.clip
+        clip = self._task.max_grad_norm
         world = Interpreter(program, self.parameters, self._workers, SEED, initial, self.optimizer, max_norm=clip)
         for iteration in iterations:
-            gradients = [self._begin_iteration(rank, iteration, weights) for rank, weights in enumerate(world.weights)]
+            gradients = [
+                self._compute_gradients(rank, iteration, weights) for rank, weights in enumerate(world.weights)
+            ]
             with np.errstate(all="ignore"):
                 world.iterate(gradients)
             yield _stacked(world.weights)
 
     def _at_own_speed(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
-        """Run workers at different speeds. Yield their weights whenever they have made one iteration on average.
+        """Run workers at different speeds. Yield their weights after every `workers` iterations in total.
 
-        A result is applied in the second iteration after its exchange started.
+        The result of an exchange is applied two iterations later.
         """
-        workers, clip = self._workers, self._task.clip
+        workers, clip = self._workers, self._task.max_grad_norm
         world = Workers(program, self.parameters, workers, FixedDelay(delay=2), SEED, initial, self.optimizer, clip)
         for count, rank in enumerate(order_of_iterations(workers, len(iterations), self._seed), 1):
-            gradients = self._begin_iteration(rank, iterations[world.iterations(rank)], world.weights(rank))
+            gradients = self._compute_gradients(rank, iterations[world.iterations(rank)], world.weights(rank))
             with np.errstate(all="ignore"):
                 world.advance(rank, gradients)
             if count % workers == 0:
                 yield _stacked([world.weights(each) for each in range(workers)])
 
-    def _begin_iteration(self, rank: int, iteration: int, weights: Sequence[Array]) -> list[Array]:
+    def _compute_gradients(self, rank: int, iteration: int, weights: Sequence[Array]) -> list[Array]:
         """Set the learning rate of a worker's iteration, and return the gradients of its batch."""
-        help = "pass a function that takes the iteration and the number of iterations, and returns a number"
-        with user_code("the task's `schedule`", help):
-            self.optimizer.factor = float(self._task.schedule(iteration, self.iterations))
+        if self._task.schedule is not None:
+            help = "pass a function that takes the iteration and the number of iterations, and returns a number"
+            with user_code("the task's `schedule`", help):
+                self.optimizer.factor = float(self._task.schedule(iteration, self.iterations))
         seed_batch(self._seed, self._workers, rank, iteration)
         return self.replicas[rank].gradients(weights)
 
     def _make_optimizer(self, parameters: Mapping[str, nn.Parameter]) -> torch.optim.Optimizer:
+        for parameter, initial in zip(parameters.values(), trained_parameters(self._task.model), strict=True):
+            # The optimizer's settings may depend on the initial weights.
+            parameter.data = torch.from_numpy(as_array(initial)).view(initial.shape)
         with user_code("the task's `optimizer`", "pass a function that takes a model, and returns its optimizer"):
             return self._task.optimizer(copy_with(self._task.model, parameters.values()))
 
 
 def seed_batch(seed: int, workers: int, rank: int, iteration: int) -> None:
-    """Seed torch for one iteration of one worker, so that its random numbers don't depend on the spec."""
-    torch.default_generator.manual_seed((seed * workers + rank + 1) * 1_000_000 + iteration)
+    """Seed one iteration of one worker, so that its random numbers don't depend on the spec."""
+    seed_generators((seed * workers + rank + 1) * 1_000_000 + iteration)
 
 
 def _stacked(by_worker: Sequence[Sequence[Array]]) -> list[Rows]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -18,15 +20,15 @@ BUILT_IN = {"text": "relaxc.tools.simulate.text:text", "quadratic": "relaxc.tool
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationTask:
-    """Describes a training for `relaxc simulate --task MODULE:FUNCTION`.
+    """Describes a training run for `relaxc simulate --task MODULE:FUNCTION`.
 
-    The function takes the number of workers, and returns the task. Each worker trains its own copy of the model, so
-    `loss`, `evaluate` and `optimizer` must use the model that they get as an argument. The simulation seeds torch
-    before it calls the function, and before each batch. Workers thus draw different random numbers, but the same ones
-    with each spec.
+    FUNCTION takes the number of workers, and returns the task. Each worker trains its own copy of the model, so
+    `loss`, `evaluate` and `optimizer` must use the model that they get as an argument. The simulation seeds torch,
+    NumPy and `random` before it calls FUNCTION, and before each batch. Workers thus draw different random numbers, but
+    the same ones with each spec.
 
     Args:
-        model: The model with its initial weights, on the CPU.
+        model: The model with its initial weights, on the CPU. The workers put their copies into training mode.
         batches: Takes the rank of a worker, and returns its batches, such as a DataLoader. It is called again when
             these batches end.
         loss: Takes a model and a batch, and returns the training loss as a scalar tensor.
@@ -34,14 +36,15 @@ class SimulationTask:
             all workers' weights, and the buffers of rank 0.
         optimizer: Takes a model, and returns its optimizer. The simulation steps one parameter at a time, so the
             optimizer must update each parameter independently of the others.
-        schedule: Takes the iteration, which counts from 0, and the number of iterations. It returns the factor of the
-            learning rate. By default the rate is constant.
-        clip: The norm to which each worker clips its gradients. By default they are not clipped.
+        schedule: Takes the iteration, which counts from 0, and the number of iterations. It returns the learning
+            rate multiplier. By default the rate is constant.
+        max_grad_norm: The norm to which each worker clips its gradients. By default they are not clipped.
 
     Raises:
-        ModelError: (RX0452) `model` is not a module, or `clip` is not a positive number.
+        ModelError: (RX0452) `model` is not a module, or `max_grad_norm` is not a positive number.
 
     Example:
+        >>> from torch import nn
         >>> def regression(workers):
         ...     x, y = torch.randn(workers, 64, 8), torch.randn(workers, 64, 1)
         ...     return relaxc.SimulationTask(
@@ -51,6 +54,7 @@ class SimulationTask:
         ...         evaluate=lambda model: nn.functional.mse_loss(model(x), y),
         ...         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
         ...     )
+        >>> task = regression(workers=4)
     """
 
     model: nn.Module
@@ -58,19 +62,20 @@ class SimulationTask:
     loss: Callable[[Any, Any], Tensor]
     evaluate: Callable[[Any], Tensor | float]
     optimizer: Callable[[Any], torch.optim.Optimizer]
-    schedule: Callable[[int, int], float] = lambda iteration, iterations: 1.0
-    clip: float | None = None
+    schedule: Callable[[int, int], float] | None = None
+    max_grad_norm: float | None = None
 
     def __post_init__(self) -> None:
         model: object = self.model
         if not isinstance(model, nn.Module):
             raise ModelError("RX0452", f"the task's `model` is a {type(model).__name__}", "pass an nn.Module")
-        if self.clip is not None and not self.clip > 0:
-            raise ModelError("RX0452", f"the task's `clip` is {self.clip!r}", "pass a number above 0, or None")
+        if self.max_grad_norm is not None and not self.max_grad_norm > 0:
+            message = f"the task's `max_grad_norm` is {self.max_grad_norm!r}"
+            raise ModelError("RX0452", message, "pass a number above 0, or None")
 
 
 def load_task(option: str, workers: int, seed: int) -> SimulationTask:
-    """Seed torch, and make the task that `option` names: one of BUILT_IN, or a function `package.module:name`.
+    """Seed the generators, and make the task that `option` names: one of BUILT_IN, or a function `package.module:name`.
 
     Raises UsageError for another form, and ModelError (RX0451, RX0452) if the user's code fails or gives no task.
     """
@@ -79,13 +84,20 @@ def load_task(option: str, workers: int, seed: int) -> SimulationTask:
         raise UsageError(f"--task takes MODULE:FUNCTION, or one of {', '.join(BUILT_IN)}, but got {option!r}")
     help = "name a function that takes the number of workers, and returns a relaxc.SimulationTask"
     with user_code(option, help):
-        torch.manual_seed(seed)  # The import may build the model or the data.
+        seed_generators(seed)  # The import may build the model or the data.
         make = import_object(name)
-        torch.manual_seed(seed)
+        seed_generators(seed)
         task = make(workers)
     if not isinstance(task, SimulationTask):
         raise ModelError("RX0452", f"{option} returned a {type(task).__name__}", help)
     return task
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the global random number generators of torch, NumPy and Python."""
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed % 2**32)  # noqa: NPY002 - the user's code may use this generator
+    random.seed(seed)
 
 
 @contextmanager

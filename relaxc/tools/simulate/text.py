@@ -85,7 +85,7 @@ def text(workers: int) -> SimulationTask:
         evaluate=lambda model: _cross_entropy(model, held_out_batch(held_out, SIZE.context, HELD_OUT)),
         optimizer=_adamw,
         schedule=warm_up_and_cosine,
-        clip=1.0,
+        max_grad_norm=1.0,
     )
 
 

@@ -10,13 +10,14 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import torch
 from waiting import HANG
 
+from relaxc.autotune import builds, early_build
 from relaxc.base.run_environment import SPEC
 from relaxc.build import cache
 from relaxc.build.compiler import find
 from relaxc.build.runtime_library import build_runtime
-from relaxc.integrations.run import early_build
 
 TWO_HOSTS = {"WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "LOCAL_RANK": "0"}
 HELD_COMPILER = """#!/bin/sh
@@ -56,6 +57,7 @@ def starts_a_build(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     monkeypatch.delitem(sys.modules, "relaxc_runtime", raising=False)
+    monkeypatch.setattr(early_build, "_builds", [])
     monkeypatch.setattr(early_build, "BackgroundCall", call := Mock())
     early_build.start_runtime_build()
     return call.called
@@ -97,3 +99,12 @@ def test_no_build_waits_for_one_with_the_idle_priority(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("relaxc.base.background.has_idle_priority", lambda: True)
     assert (get(overtaken) / "urgent").exists()
+
+
+@pytest.mark.usefixtures("own_cache")
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_build_with_the_normal_priority_ends_the_early_build(is_idle: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert starts_a_build(TWO_HOSTS, monkeypatch)
+    monkeypatch.setattr(builds, "BackgroundCall", Mock())
+    builds.PlanBuild("four_bits", torch.device("cpu"), is_idle=is_idle)
+    assert bool(early_build._builds) == is_idle

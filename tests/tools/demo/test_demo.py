@@ -64,7 +64,7 @@ def test_the_free_cores_count_the_time_of_other_programs_but_not_of_the_demo() -
         patch.object(other_load, "time", Mock(monotonic=iter([0, 10]).__next__)),
         patch.object(os, "sched_getaffinity", return_value={0, 1}),
         patch.object(os, "times", side_effect=[(0, 0, 0, 0, 0), (1, 0, 3, 0, 10)]),
-        other_load.free_cores(found),
+        other_load.record_free_cores(found),
     ):
         pass
     assert found == [pytest.approx(2 - 0.6)]

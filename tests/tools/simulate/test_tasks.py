@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import random
 import re
 import sys
 from dataclasses import replace
@@ -86,7 +87,7 @@ def test_each_worker_and_iteration_has_its_own_random_numbers_which_are_equal_fo
         numbers: list[float] = []
 
         def loss(model: nn.Module, batch: Any) -> torch.Tensor:
-            numbers.append(torch.rand(()).item())
+            numbers.append(torch.rand(()).item() + np.random.rand() + random.random())  # noqa: NPY002
             return model(batch[0]).sum()
 
         simulated(replace(regression(nn.Linear(4, 1)), loss=loss), spec)
@@ -104,6 +105,24 @@ def test_an_evaluation_does_not_change_the_training() -> None:
     assert all(map(np.array_equal, simulation.weights, simulated(task, "local_sgd").weights))
 
 
+def test_the_copies_train_in_training_mode_and_keep_the_weights_and_attributes_of_the_model() -> None:
+    model = nn.utils.spectral_norm(nn.Linear(4, 1)).eval()
+    model.bias.no_decay = True
+
+    def optimizer(own: nn.Module) -> torch.optim.Optimizer:
+        assert own.bias.no_decay and torch.equal(own.bias, model.bias)
+        return torch.optim.SGD(own.parameters())
+
+    task = replace(regression(model), optimizer=optimizer, loss=lambda own, batch: own(batch[0]).sum() / own.training)
+    simulation = simulated(task)
+    assert np.isfinite(simulation.evaluate(simulation.average_weights()))
+
+
+def test_an_evaluation_that_ignores_its_model_is_pointed_out(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status("given['evaluate'] = lambda own: model.bias") == 0
+    assert "check that `evaluate` uses the model that it gets" in capsys.readouterr().out
+
+
 def test_the_weights_of_the_text_task_have_roles() -> None:
     parameters = Simulation(load_task("text", 2, 0), 2, 1).parameters
     assert [p.name for p in parameters if "embedding" in p.roles] == ["embed.weight", "position.weight"]
@@ -111,6 +130,7 @@ def test_the_weights_of_the_text_task_have_roles() -> None:
 
 MODULE = """
 import torch, relaxc
+from torch.optim.lr_scheduler import StepLR
 model = torch.nn.Linear(3, 1)
 def task(workers):
     given = dict(
@@ -146,14 +166,14 @@ def test_a_task_from_a_file_of_the_user_trains_from_the_same_weights_with_each_s
 @pytest.mark.parametrize(
     ("change", "code", "said"),
     [
-        ("raise RuntimeError('no data')", "RX0451", r"RuntimeError: no data \(.*mine.py:12\)"),
+        ("raise RuntimeError('no data')", "RX0451", r"RuntimeError: no data \(.*mine.py:13\)"),
         ("raise SystemExit(0)", "RX0451", "mine:task failed: SystemExit"),
         ("del given['loss']", "RX0451", "missing 1 required keyword-only argument: 'loss'"),
         ("return model", "RX0452", "mine:task returned a Linear"),
         ("given['model'] = torch.nn.Linear", "RX0452", "`model` is a type"),
-        ("given['clip'] = -1", "RX0452", "`clip` is -1"),
+        ("given['max_grad_norm'] = -1", "RX0452", "`max_grad_norm` is -1"),
         ("model.requires_grad_(False)", "RX0402", "no parameter that requires a gradient"),
-        ("model.cached = 2 * model.weight", "RX0451", "copying the task's model failed"),
+        ("model.cached = [2 * model.weight]", "RX0451", "copying the task's model failed"),
         ("given['batches'] = [torch.ones(3)]", "RX0451", "`batches` failed: TypeError"),
         ("given['batches'] = lambda rank: [torch.ones(3)] * rank", "RX0452", "no batch for rank 0"),
         ("given['loss'] = lambda own, batch: own(batch) * batch", "RX0451", "`loss` failed: .* only for scalar"),
@@ -161,6 +181,12 @@ def test_a_task_from_a_file_of_the_user_trains_from_the_same_weights_with_each_s
         ("given['evaluate'] = lambda own: 'low'", "RX0451", "`evaluate` failed: ValueError"),
         ("given['schedule'] = lambda iteration: 1", "RX0451", "`schedule` failed: TypeError"),
         ("given['optimizer'] = lambda own: torch.optim.SGD(model.parameters())", "RX0452", "no optimizer for weight"),
+        ("given['optimizer'] = lambda own: torch.optim.LBFGS(own.parameters())", "RX0451", "a step of .* failed"),
+        (
+            "given['optimizer'] = lambda m: StepLR(torch.optim.SGD(m.parameters()), 1).optimizer",
+            "RX0452",
+            "has a learning-rate scheduler",
+        ),
     ],
 )
 def test_invalid_tasks(change: str, code: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -79,7 +79,7 @@ def simulated(spec: str, optimizer_name: str, clip: float | None) -> Any:
         evaluate=lambda model: 0.0,
         optimizer=lambda model: OPTIMIZERS[optimizer_name](model.parameters()),
         schedule=warm_up_and_cosine,
-        clip=clip,
+        max_grad_norm=clip,
     )
     simulation = Simulation(task, WORKERS, ITERATIONS)
     list(simulation.run(to_program(pipeline.to_spec(Source("spec", spec), {}))))

@@ -12,14 +12,14 @@ from relaxc.build.runtime_library import TorchFlags, build_runtime, carried_runt
 from relaxc.errors import BuildError
 
 _builds: list[BackgroundCall[None]] = []
-"""Keeps the build alive until this process ends."""
+"""Keeps the build alive until this process ends, or until `stop_runtime_build`."""
 
 
 def start_runtime_build() -> None:
     """Build the runtime in the background, if the cache lacks it and the run is likely to need it.
 
-    With a named spec, the first step waits for the runtime. In automatic mode the run may never switch, so the build
-    gets the idle priority. A failure is ignored here. It happens again, and is reported, if the run needs the runtime.
+    With a named spec, the first step waits for the runtime. An autotuned run may stay with DDP, so its build gets
+    the idle priority. A failure is ignored here. It happens again, and is reported, if the run needs the runtime.
     """
     spec = os.environ.get(SPEC)
     if os.environ.get("LOCAL_RANK", "0") != "0" or not (spec or _has_several_hosts()):
@@ -27,6 +27,11 @@ def start_runtime_build() -> None:
     with suppress(BuildError):
         if runtime_is_missing() and not (spec and carried_runtime(Path(spec))):
             _builds.append(BackgroundCall(f"{__name__}:build", torch_flags(), type(None), is_idle=not spec))
+
+
+def stop_runtime_build() -> None:
+    """End the build, since one with a higher priority takes over. The finished object files stay in the cache."""
+    _builds.clear()
 
 
 def build(torch: TorchFlags) -> None:
