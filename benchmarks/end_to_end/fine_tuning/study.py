@@ -21,8 +21,9 @@ METHODS_BY_ROUND = (
     (DEFAULT, *RIVALS),
     (DEFAULT, DDP),
     (DEFAULT, DDP),
+    (DEFAULT, DDP),
 )
-"""DDP and each rival run three times. The default runs in all rounds, since each ratio is taken within a round."""
+"""DDP runs four times, and each rival three times. The default runs in all rounds, since each ratio is taken within a round."""
 (RESULTS,) = Results.of_scripts(__file__, "results")
 
 
