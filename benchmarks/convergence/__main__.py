@@ -9,10 +9,9 @@ from benchmarks.convergence.tasks import STRESS_TESTS, Task
 from relaxc.predict.efficiency import ALONE
 
 LEFT_OUT = {
-    "four_bits": ["wide", "real"],
-    "three_bits": ["wide", "real"],
-    "two_bits": ["smollm2", "resnet18"],
-    "late_updates": ["wide", "distilgpt2", "smollm2", "resnet18"],
+    "four_bits": ["wide"],
+    "three_bits": ["wide", "distilgpt2", "smollm2", "bert_tiny"],
+    "late_updates": ["wide", "smollm2"],
     "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
     "bf16": ["muon", "bf16_gradients", "vocabulary", "wide", "smollm2", "bert_tiny",
