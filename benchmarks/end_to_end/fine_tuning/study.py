@@ -23,7 +23,7 @@ METHODS_BY_ROUND = (
     (DEFAULT, DDP),
     (DEFAULT, DDP),
 )
-"""DDP runs four times, and each rival three times. The default runs in all rounds, since each ratio is taken within a round."""
+"""The default runs in all rounds, since each ratio is taken within a round."""
 (RESULTS,) = Results.of_scripts(__file__, "results")
 
 
