@@ -20,7 +20,6 @@ from waiting import HANG
 
 from relaxc.autotune.builds import build_default_plans
 from relaxc.build.runtime_library import build_runtime
-from relaxc.predict.cost_model import CANDIDATES
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
 SCRIPT = DDP_SCRIPTS / "until_kept.py"
@@ -68,8 +67,8 @@ def test_with_a_warm_cache_and_slow_steps_the_run_switches_after_two_steps() -> 
 
 @pytest.mark.slow
 def test_the_line_of_the_dockerfile_fills_the_cache_for_runs_without_a_compiler(tmp_path: Path) -> None:
-    (line,) = re.findall(r"^RUN (.*relaxc compile.*)", (ROOT / "docs/how-to/install.md").read_text(), re.MULTILINE)
-    assert all(candidate.spec in line for candidate in CANDIDATES)
+    page = (ROOT / "docs/how-to/install.md").read_text()
+    (line,) = re.findall(r"^RUN (relaxc .*) --arch \w+$", page, re.MULTILINE)  # tests/gpu has the kernels for GPUs.
     cache, objects = tmp_path / "cache", build_runtime().parents[2] / "objects"
     if objects.is_dir():  # The line then only links the runtime, which saves minutes.
         shutil.copytree(objects, cache / objects.name, ignore=shutil.ignore_patterns(".*"))
