@@ -150,9 +150,11 @@ def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("habits", ["own_optimizer", "scripted"])
-def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: str) -> None:
-    assert commands_of(predict(*forked_python(), SCRIPT, habits=habits)) == [""]
+@pytest.mark.parametrize(("habits", "named"), [("own_optimizer", {"--spec low_rank"}), ("scripted", set())])
+def test_a_spec_is_not_offered_to_a_script_that_may_refuse_it(habits: str, named: set[str]) -> None:
+    output = predict(*forked_python(), SCRIPT, habits=habits)
+    assert set(commands_of(output)) <= {"", *named} and "late_" not in output
+    assert ("low_rank" in output) == bool(named)
 
 
 @pytest.mark.slow
