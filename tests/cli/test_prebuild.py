@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import shutil
+import threading
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
 import torch
+from cases import one_in
+from families import FAMILIES
 from pool import Pool
+from waiting import HANG
 
 import relaxc
+from relaxc.attach import start
 from relaxc.autotune.builds import PlanBuild
+from relaxc.build import plan_directory
 from relaxc.build.kernels import ALL_DTYPES, LIBRARY
 from relaxc.build.plan_directory import usable_library
 from relaxc.build.runtime_library import build_runtime
@@ -52,6 +62,33 @@ def test_attach_builds_the_kernels_that_a_plan_lacks(pool: Pool, tmp_path: Path)
     assert pool.run(averaged_gradient, 2, tmp_path) == [0.5, 0.5]
 
 
+def averaged_gradient_if_builds_overlap(rank: int, workers: int, folder: Path) -> float:
+    """Attach as if the runtime were missing. The first calls of the two builds return only once both have begun."""
+    both_have_begun = threading.Barrier(2, timeout=HANG / 2)
+
+    def held(build: Callable[..., Any]) -> Callable[..., Any]:
+        calls = itertools.count()
+
+        def call(*arguments: Any) -> Any:
+            if next(calls) == 0:
+                both_have_begun.wait()
+            return build(*arguments)
+
+        return call
+
+    with (
+        patch.object(start, "runtime_is_missing", return_value=True),
+        patch.object(start, "load_runtime", held(start.load_runtime)),
+        patch.object(plan_directory, "build_kernels_for", held(plan_directory.build_kernels_for)),
+    ):
+        return averaged_gradient(rank, workers, folder)
+
+
+def test_attach_builds_the_kernels_and_the_runtime_in_parallel(pool: Pool, tmp_path: Path) -> None:
+    assert status(["compile", "bf16", "-o", str(tmp_path)]) == 0
+    assert pool.run(averaged_gradient_if_builds_overlap, 2, tmp_path) == [0.5, 0.5]
+
+
 @pytest.mark.usefixtures("own_cache")
 def test_without_a_compiler_compile_writes_the_sources_and_run_starts_its_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -64,6 +101,15 @@ def test_without_a_compiler_compile_writes_the_sources_and_run_starts_its_comman
     assert (tmp_path / "started").exists()
     assert status(["compile", "bf16", "--target=cpu", "-o", str(tmp_path / "plan")]) == 1
     assert "RX0501" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("own_cache")
+@pytest.mark.parametrize("family", one_in(4, FAMILIES))
+def test_without_a_compiler_run_starts_its_command_with_each_family(
+    family: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CXX", "false")
+    assert status(["run", "--spec", FAMILIES[family], "--", "true"]) == 0
 
 
 def test_prebuild_reports_a_mistake_before_it_builds(own_cache: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from families import FAMILIES
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -27,8 +28,8 @@ from relaxc.tools.simulate.task import load_task
 WORKERS, ITERATIONS = 2, 7
 
 
-def simulated(task: relaxc.SimulationTask, spec: str = "allreduce") -> Simulation:
-    simulation = Simulation(task, WORKERS, ITERATIONS)
+def simulated(task: relaxc.SimulationTask, spec: str = "allreduce", iterations: int = ITERATIONS) -> Simulation:
+    simulation = Simulation(task, WORKERS, iterations)
     list(simulation.run(pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), {})).program))
     return simulation
 
@@ -80,6 +81,26 @@ def test_a_model_with_buffers_and_tied_frozen_and_unused_parameters_trains_as_un
     expected = task.evaluate(trained_as_by_ddp(task).eval()).item()
     assert simulation.evaluate(simulation.average_weights()) == pytest.approx(expected, rel=tolerance)
     torch.testing.assert_close(model.state_dict(), initial, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_each_family_fits_a_model_whose_workers_need_each_other(family: str) -> None:
+    """Each worker sees only half of the inputs. Without an exchange, more than a quarter of the loss remains."""
+    torch.manual_seed(0)
+    x, teacher = torch.randn(64, 4), torch.ones(4, 1)
+
+    def loss(model: nn.Module, inputs: torch.Tensor) -> torch.Tensor:
+        return nn.functional.mse_loss(model(inputs), inputs @ teacher)
+
+    task = relaxc.SimulationTask(
+        model=nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 1, bias=False)),
+        batches=lambda rank: DataLoader(x * (torch.arange(4) % WORKERS == rank), batch_size=16),
+        loss=loss,
+        evaluate=lambda model: loss(model, x),
+        optimizer=lambda model: torch.optim.AdamW(model.parameters(), lr=0.03),
+    )
+    simulation = simulated(task, FAMILIES[family], iterations=100)
+    assert simulation.evaluate(simulation.average_weights()) < 0.01 * task.evaluate(task.model)
 
 
 def test_each_worker_and_iteration_has_its_own_random_numbers_which_are_equal_for_all_specs() -> None:
