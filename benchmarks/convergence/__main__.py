@@ -10,7 +10,7 @@ from relaxc.predict.efficiency import ALONE
 
 LEFT_OUT = {
     "four_bits": ["wide"],
-    "three_bits": ["wide", "distilgpt2", "smollm2", "bert_tiny"],
+    "three_bits": ["wide"],
     "late_updates": ["wide", "smollm2"],
     "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
