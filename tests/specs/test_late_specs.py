@@ -46,11 +46,11 @@ def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str) ->
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=0.01), pytest.approx(1, abs=1e-5))
 
 
-def factors(rank: int, workers: int, kind: str, schedule: list[float]) -> list[float]:
-    """Return for each step the factor by which `late_updates` has multiplied the optimizer's update."""
+def factors(rank: int, workers: int, kind: str, schedule: list[float], algorithm: str = "late_updates") -> list[float]:
+    """Return for each step the factor by which the algorithm has multiplied the optimizer's update."""
     model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
     optimizer = getattr(torch.optim, kind)(model.parameters())
-    relaxed = relaxc.compile("relax with late_updates { compress = none }").attach(model, optimizer)
+    relaxed = relaxc.compile(f"relax with {algorithm} {{ compress = none }}").attach(model, optimizer)
     rates = [RATE * factor for factor in schedule]
     own_weights = []
     for rate in rates:
@@ -79,6 +79,15 @@ def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, name: str) -> N
     found, ramp = pool.run(factors, 2, "Adam", schedule)[0], max(5, 2 * warm_up)
     fractions = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
     assert found == pytest.approx([1 + fraction * (2**0.4 - 1) for fraction in fractions])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("algorithm", "last_factor"), [("late_updates", 5**0.4), ("late_signs", 1.6)])
+def test_the_steps_get_longer_more_slowly_with_many_workers(pool: Pool, algorithm: str, last_factor: float) -> None:
+    warm_up, schedule = SCHEDULES["linear warm-up"]
+    found = pool.run(factors, 5, "Adam", schedule, algorithm)[0]
+    fractions = [min(1, max(0, step - warm_up) / (2.5 * warm_up)) for step in range(1, len(found) + 1)]
+    assert found == pytest.approx([1 + fraction * (last_factor - 1) for fraction in fractions])
 
 
 def test_a_warm_up_may_rise_once_in_each_epoch(pool: Pool) -> None:
