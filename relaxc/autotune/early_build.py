@@ -30,8 +30,8 @@ def start_runtime_build() -> None:
 
 
 def stop_runtime_build() -> None:
-    """End the build, since one with a higher priority takes over. The finished object files stay in the cache."""
-    _builds.clear()
+    """Stop the early build, so that a normal-priority build can take over. Finished object files stay in the cache."""
+    _builds.clear()  # Dropping the last reference to a BackgroundCall ends its process.
 
 
 def build(torch: TorchFlags) -> None:

@@ -34,7 +34,8 @@ IDLE = "--idle"
 CORE_TIMES = Path("/proc/stat")
 PROCESSES = Path("/proc")
 TIME_FIELDS, CORE_FIELD, POLICY_FIELD = slice(11, 15), 36, 38
-"""Positions in /proc/PID/stat, after the name: of the four processor times, the last core, and the policy."""
+"""The indices of fields in /proc/PID/stat, counted after the process name: the four processor times (utime to cstime),
+the core that the process last ran on, and the scheduling policy."""
 ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
@@ -66,13 +67,14 @@ def _idle_seconds() -> float:
 
 
 def _seconds_at_idle_priority() -> float:
-    """Return the processor time of idle-priority processes on usable cores, with that of their finished children.
+    """Return the processor time of idle-priority processes and their finished children, on this process's cores.
 
     This time counts as spare. Otherwise the runtime's early build would make the cores look busy.
     """
     ticks, usable = 0, os.sched_getaffinity(0)
+    # `Path.glob` would raise an error if a process ended during the scan.
     for process in filter(str.isdigit, os.listdir(PROCESSES) if PROCESSES.is_dir() else ()):  # noqa: PTH208
-        with suppress(OSError):  # The process has just ended. `Path.glob` would raise an error for it.
+        with suppress(OSError):  # The process may have ended.
             fields = (PROCESSES / process / "stat").read_bytes().rpartition(b")")[2].split()
             if int(fields[POLICY_FIELD]) == os.SCHED_IDLE and int(fields[CORE_FIELD]) in usable:
                 ticks += sum(map(int, fields[TIME_FIELDS]))

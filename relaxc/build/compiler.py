@@ -198,7 +198,7 @@ def missing_flags(required: str) -> tuple[str, ...]:
 
 
 def max_jobs() -> int | None:
-    """Return the user's limit for the compilers that run at once, which is MAX_JOBS as for torch's extensions."""
+    """Return the limit on parallel compiler processes, or None. As in torch.utils.cpp_extension, MAX_JOBS sets it."""
     limit = os.environ.get("MAX_JOBS", "")
     return max(int(limit), 1) if limit.isdigit() else None
 

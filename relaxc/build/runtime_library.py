@@ -70,7 +70,8 @@ def import_torch() -> ModuleType:
 def torch_flags() -> TorchFlags:
     """Return the flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old.
 
-    It avoids `torch.__config__.show()`, which initializes CUDA, since a script may later fork or choose its GPUs.
+    This function must not initialize CUDA, since the script may still fork or set CUDA_VISIBLE_DEVICES. It therefore
+    doesn't call `torch.__config__.show()`.
     """
     torch = import_torch()
     refuse_old_torch(torch.__version__)
@@ -79,7 +80,7 @@ def torch_flags() -> TorchFlags:
     git = str(torch.version.git_version)
     python = str(sysconfig.get_config_var("SOABI"))
     libraries = (folder / "lib" / f"lib{name}.so" for folder in folders for name in LIBRARIES)
-    # Different builds of conda have the same version, so the sizes of the libraries tell them apart.
+    # Different conda builds of torch can have the same version, so the key also includes the sizes of the libraries.
     sizes = [str(file.stat().st_size) for file in libraries if file.is_file()]
     return TorchFlags(
         version=str(torch.__version__),

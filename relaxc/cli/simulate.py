@@ -27,7 +27,10 @@ CHART_HEIGHT = 14
 
 @dataclass(frozen=True)
 class SimulateOptions:
-    """The options of the command line. `workers` defaults to the spec's `cluster`, and `rate` to the task's."""
+    """The command-line options.
+
+    `workers` defaults to the number of workers in the spec's `cluster`. `rate` defaults to the task's learning rate.
+    """
 
     spec: str
     task: str

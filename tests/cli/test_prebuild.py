@@ -63,10 +63,10 @@ def test_attach_builds_the_kernels_that_a_plan_lacks(pool: Pool, tmp_path: Path)
 
 
 def averaged_gradient_if_builds_overlap(rank: int, workers: int, folder: Path) -> float:
-    """Attach as if the runtime were missing. The first calls of the two builds return only once both have begun."""
+    """Attach as if the runtime were missing. A barrier times out unless it and the kernels build in parallel."""
     both_have_begun = threading.Barrier(2, timeout=HANG / 2)
 
-    def held(build: Callable[..., Any]) -> Callable[..., Any]:
+    def with_barrier(build: Callable[..., Any]) -> Callable[..., Any]:
         calls = itertools.count()
 
         def call(*arguments: Any) -> Any:
@@ -78,8 +78,8 @@ def averaged_gradient_if_builds_overlap(rank: int, workers: int, folder: Path) -
 
     with (
         patch.object(start, "runtime_is_missing", return_value=True),
-        patch.object(start, "load_runtime", held(start.load_runtime)),
-        patch.object(plan_directory, "build_kernels_for", held(plan_directory.build_kernels_for)),
+        patch.object(start, "load_runtime", with_barrier(start.load_runtime)),
+        patch.object(plan_directory, "build_kernels_for", with_barrier(plan_directory.build_kernels_for)),
     ):
         return averaged_gradient(rank, workers, folder)
 

@@ -177,7 +177,7 @@ class TrainedModels:
         return OWN_MESH if any(map(unsupported_mesh_reason, self.fsdp_groups.values())) else ""
 
     def suit_low_rank(self) -> bool:
-        """Whether a named spec with matrix operations could train the models. relaxc has none for ZeRO."""
+        """Whether `low_rank` can train the models. relaxc doesn't support its matrix operations with ZeRO."""
         return not (self.engines or self._has_torchscript) and all(map(allows_named_spec, self.wrappers))
 
     def suit_local_steps(self) -> bool:

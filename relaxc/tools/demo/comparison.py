@@ -39,7 +39,7 @@ BUILD = [sys.executable, "-c", "from relaxc.autotune.builds import build_default
 NICENESS = 10
 STEPS_TO_AVERAGE = 40
 MIN_FREE_FRACTION = 0.75
-"""The fraction of a core for each host that must be free for the demo to report speed-ups."""
+"""The demo reports speed-ups only if at least this many cores per emulated host are free."""
 
 
 class Evaluation(NamedTuple):

@@ -102,7 +102,7 @@ class TorchOptimizer:
 
 
 class _Instance:
-    """Wraps one torch optimizer. `step` points a parameter at the caller's array before it updates it."""
+    """Wraps one torch optimizer. `step` uses the caller's array as the parameter's data, and updates it in place."""
 
     def __init__(self, make: MakeOptimizer, parameters: Sequence[Parameter], rate: float | None) -> None:
         self.tensors = [nn.Parameter(torch.zeros(p.shape)) for p in parameters]
@@ -118,7 +118,7 @@ class _Instance:
                 )
         self.groups = [group_of[id(tensor)] for tensor in self.tensors]
         if any("initial_lr" in group for group in groups):
-            help = "give the task a `schedule` instead, since the simulation steps no scheduler"
+            help = "pass `schedule` to the task instead, since the simulation never calls scheduler.step()"
             raise ModelError("RX0452", "the task's optimizer has a learning-rate scheduler", help)
         with user_code("reading the task's learning rate", "give the optimizer a learning rate, or pass --lr"):
             self.rates = [float(group["lr"]) if rate is None else rate for group in self.groups]

@@ -72,7 +72,7 @@ def copy_with(model: nn.Module, trained: Iterable[nn.Parameter]) -> nn.Module:
     for original, parameter in zip(trained_parameters(model), trained, strict=True):
         vars(parameter).update(vars(original))  # An optimizer's groups may depend on attributes of the parameters.
         replacements[id(original)] = parameter
-    # deepcopy refuses results of autograd, such as a stored auxiliary loss or the weight of `spectral_norm`.
+    # deepcopy fails on non-leaf tensors, such as a stored auxiliary loss or the weight of `spectral_norm`.
     attributes = (value for module in model.modules() for value in vars(module).values())
     replacements |= {id(value): value.detach() for value in attributes if isinstance(value, Tensor) and value.grad_fn}
     with user_code("copying the task's model", "pass a model that copy.deepcopy can copy"):

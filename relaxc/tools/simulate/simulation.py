@@ -115,8 +115,9 @@ class Simulation:
             yield _stacked(world.weights)
 
     def _at_own_speed(self, program: Program, initial: list[Array], iterations: range) -> Iterator[list[Rows]]:
-        """Run workers at different speeds. Yield their weights after every `workers` iterations in total.
+        """Run workers at different speeds, and yield their weights once per round.
 
+        With N workers, a round is N iterations, counted over all workers.
         The result of an exchange is applied two iterations later.
         """
         workers, clip = self._workers, self._task.max_grad_norm

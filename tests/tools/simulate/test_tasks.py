@@ -84,8 +84,8 @@ def test_a_model_with_buffers_and_tied_frozen_and_unused_parameters_trains_as_un
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_each_family_fits_a_model_whose_workers_need_each_other(family: str) -> None:
-    """Each worker sees only half of the inputs. Without an exchange, more than a quarter of the loss remains."""
+def test_each_family_converges_on_a_task_that_needs_communication(family: str) -> None:
+    """Each worker sees only half of the features. Without communication, the loss stays above 25 % of its first value."""
     torch.manual_seed(0)
     x, teacher = torch.randn(64, 4), torch.ones(4, 1)
 
