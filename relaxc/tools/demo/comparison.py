@@ -114,6 +114,7 @@ def _run_while_building(command: list[str]) -> ScriptOutput:
             output = _run(command)
         if build.poll() != 0:
             build_default_plans()  # waits for the build and shows its progress, or raises its error
+            build.wait()  # Only a finished child's processor time counts as the demo's own.
     return output
 
 

@@ -70,6 +70,15 @@ def test_the_free_cores_count_the_time_of_other_programs_but_not_of_the_demo() -
     assert found == [pytest.approx(2 - 0.6)]
 
 
+def test_the_demo_waits_for_a_build_that_outlasts_the_first_run(tmp_path: Path) -> None:
+    """The time of a build that the demo killed would count as that of other programs."""
+    go, ended = tmp_path / "go", tmp_path / "ended"
+    build = ["sh", "-c", f"until [ -e {go} ]; do sleep 0.05; done; sleep 0.3; touch {ended}"]
+    with patch.multiple(comparison, BUILD=build, _run=Mock(), build_default_plans=go.touch):
+        comparison._run_while_building([])
+    assert ended.exists()
+
+
 def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -> None:
     evaluations = [Evaluation(5, 3.0, 2.6)]
     plain, relaxed = (
