@@ -27,6 +27,11 @@ def version_of(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def base_of(tensor: torch.Tensor) -> torch.Tensor | None:
+    """Return the tensor that `tensor` is a view of, or None if it is no view."""
+    return tensor._base
+
+
 def stored_values(tensor: torch.Tensor) -> torch.Tensor:
     """Return the values of a sparse tensor without a copy. `values()` would need `coalesce()` for the COO layout."""
     return tensor._values() if tensor.is_sparse else tensor.values()

@@ -94,7 +94,8 @@ def _describe(curve: Curve) -> str:
         return f"{curve.name} diverges: its loss is not finite after {curve.diverged} iterations"
     start, end = curve.points[0].mean, curve.last
     if all(point.mean == start for point in curve.points):
-        return f"{curve.name}: the loss stays at {start:.4g}; check that `evaluate` uses the model that it gets"
+        advice = "check the learning rate, that the spec keeps its steps, and that `evaluate` uses its argument"
+        return f"{curve.name}: the loss stays at {start:.4g}; {advice}"
     verb = "goes" if end < start else "does not converge: it goes"
     rose = f", after a low of {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
     return f"{curve.name}: the loss {verb} from {start:.4g} to {end:.4g}{rose}; workers end {curve.spread:.2g} apart"

@@ -120,8 +120,10 @@ class _Instance:
         if any("initial_lr" in group for group in groups):
             help = "pass `schedule` to the task instead, since the simulation never calls scheduler.step()"
             raise ModelError("RX0452", "the task's optimizer has a learning-rate scheduler", help)
-        with user_code("reading the task's learning rate", "give the optimizer a learning rate, or pass --lr"):
-            self.rates = [float(group["lr"]) if rate is None else rate for group in self.groups]
+        with user_code("reading the task's learning rate", "give the optimizer a number as its learning rate"):
+            # An optimizer without a rate, such as the Adafactor of transformers, would ignore --lr too.
+            own_rates = [float(group["lr"]) for group in self.groups]
+        self.rates = own_rates if rate is None else [rate] * len(own_rates)
 
     def step(self, parameter: Parameter, weight: Array, grad: Array, factor: float) -> Array:
         """Update `weight` in place and return it. The optimizer skips the other parameters, which have no `.grad`."""

@@ -8,7 +8,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
+from relaxc.base.torch_compat.tensors import base_of
 from relaxc.compiler.numerics.functions import Array
 from relaxc.errors import ModelError
 from relaxc.tools.simulate.task import SimulationTask, seed_generators, user_code
@@ -28,7 +30,9 @@ class Replica:
         self.batch_losses: list[float] = []
         self._task = task
         self._parameters = [nn.Parameter(p.detach()) for p in trained_parameters(task.model)]
-        self._model = copy_with(task.model, self._parameters).train()
+        self._model = copy_with(task.model, self._parameters)
+        if not self._model.training:  # Otherwise each submodule keeps its mode, such as a frozen BatchNorm.
+            self._model.train()
         self._batches = _epochs(task, rank)
 
     def gradients(self, weights: Sequence[Array]) -> list[Array]:
@@ -72,11 +76,20 @@ def copy_with(model: nn.Module, trained: Iterable[nn.Parameter]) -> nn.Module:
     for original, parameter in zip(trained_parameters(model), trained, strict=True):
         vars(parameter).update(vars(original))  # An optimizer's groups may depend on attributes of the parameters.
         replacements[id(original)] = parameter
-    # deepcopy fails on non-leaf tensors, such as a stored auxiliary loss or the weight of `spectral_norm`.
-    attributes = (value for module in model.modules() for value in vars(module).values())
-    replacements |= {id(value): value.detach() for value in attributes if isinstance(value, Tensor) and value.grad_fn}
-    with user_code("copying the task's model", "pass a model that copy.deepcopy can copy"):
+    with user_code("copying the task's model", "pass a model that copy.deepcopy can copy"), _CopyNonLeafTensors():
         return copy.deepcopy(model, replacements)
+
+
+class _CopyNonLeafTensors(TorchFunctionMode):
+    """Lets deepcopy copy non-leaf tensors, such as a stored auxiliary loss or the weight of `spectral_norm`."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+        if func is not Tensor.__deepcopy__ or args[0].is_leaf:
+            return func(*args, **(kwargs or {}))
+        if isinstance(base_of(args[0]), nn.Parameter):
+            message = "the task's model stores a view of a parameter, which would not follow the simulated weights"
+            raise ModelError("RX0452", message, "compute the view in `forward`, and don't store it")
+        return args[0].detach().clone()
 
 
 def as_array(tensor: Tensor) -> Array:

@@ -28,7 +28,8 @@ class SimulationTask:
     the same ones with each spec.
 
     Args:
-        model: The model with its initial weights, on the CPU. The workers put their copies into training mode.
+        model: The model with its initial weights, on the CPU. If it is in evaluation mode, the workers put their
+            copies into training mode. Otherwise each submodule keeps its mode.
         batches: Takes the rank of a worker, and returns its batches, such as a DataLoader. It is called again when
             these batches end.
         loss: Takes a model and a batch, and returns the training loss as a scalar tensor.

@@ -139,9 +139,32 @@ def test_the_copies_train_in_training_mode_and_keep_the_weights_and_attributes_o
     assert np.isfinite(simulation.evaluate(simulation.average_weights()))
 
 
+def test_a_frozen_submodule_stays_in_evaluation_mode() -> None:
+    model = nn.Sequential(nn.BatchNorm1d(4).eval().requires_grad_(False), nn.Linear(4, 1))
+    simulation = simulated(replace(regression(model), evaluate=lambda own: own[0].num_batches_tracked))
+    assert simulation.evaluate(simulation.average_weights()) == 0
+
+
+def test_a_model_may_store_results_of_its_forward_pass() -> None:
+    def loss(model: nn.Module, batch: Any) -> torch.Tensor:
+        output = model(batch[0])
+        model.auxiliary = {"balance": output.mean(), "policy": torch.distributions.Normal(output, 1)}
+        model.register_buffer("last", output)
+        return output.square().mean()
+
+    simulation = simulated(replace(regression(nn.Linear(4, 1)), loss=loss))
+    assert np.isfinite(simulation.evaluate(simulation.average_weights()))
+
+
+def test_an_optimizer_without_a_rate_is_refused_even_with_the_option_lr(capsys: pytest.CaptureFixture[str]) -> None:
+    change = "given['optimizer'] = lambda own: torch.optim.SGD([{'params': own.parameters(), 'lr': None}])"
+    assert status(change, "--lr=0.1") == 1
+    assert "give the optimizer a number as its learning rate" in capsys.readouterr().err
+
+
 def test_an_evaluation_that_ignores_its_model_is_pointed_out(capsys: pytest.CaptureFixture[str]) -> None:
     assert status("given['evaluate'] = lambda own: model.bias") == 0
-    assert "check that `evaluate` uses the model that it gets" in capsys.readouterr().out
+    assert "that `evaluate` uses its argument" in capsys.readouterr().out
 
 
 def test_the_weights_of_the_text_task_have_roles() -> None:
@@ -194,7 +217,8 @@ def test_a_task_from_a_file_of_the_user_trains_from_the_same_weights_with_each_s
         ("given['model'] = torch.nn.Linear", "RX0452", "`model` is a type"),
         ("given['max_grad_norm'] = -1", "RX0452", "`max_grad_norm` is -1"),
         ("model.requires_grad_(False)", "RX0402", "no parameter that requires a gradient"),
-        ("model.cached = [2 * model.weight]", "RX0451", "copying the task's model failed"),
+        ("model.rows = (row for row in range(3))", "RX0451", "copying the task's model failed"),
+        ("model.tied = [model.weight.t()]", "RX0452", "stores a view of a parameter"),
         ("given['batches'] = [torch.ones(3)]", "RX0451", "`batches` failed: TypeError"),
         ("given['batches'] = lambda rank: [torch.ones(3)] * rank", "RX0452", "no batch for rank 0"),
         ("given['loss'] = lambda own, batch: own(batch) * batch", "RX0451", "`loss` failed: .* only for scalar"),
