@@ -11,6 +11,7 @@ import importlib.util
 import os
 import platform
 import re
+import statistics
 import sys
 import sysconfig
 from collections.abc import Sequence
@@ -112,7 +113,8 @@ def _folders(package: Path) -> list[Path]:
 def _cxx_standard(package: Path) -> str:
     """Return the C++ standard that torch's headers need, which is the one that torch uses for its extensions."""
     builder = package / "utils" / "cpp_extension.py"
-    return max(re.findall(r"-std=(c\+\+[12]\d)", builder.read_text()) if builder.is_file() else [], default="c++17")
+    named: list[str] = re.findall(r"-std=(c\+\+\d\d)", builder.read_text()) if builder.is_file() else []
+    return statistics.mode(named or ["c++17"])  # An example in a docstring may name another standard.
 
 
 def python_include() -> str:

@@ -233,6 +233,12 @@ def test_the_cxx_standard_is_that_of_torch() -> None:
     assert standard is not None and f"-std=c++{standard[1]}" in runtime_library.torch_flags().defines
 
 
+def test_an_example_in_torch_does_not_set_the_cxx_standard(tmp_path: Path) -> None:
+    (tmp_path / "utils").mkdir()
+    (tmp_path / "utils" / "cpp_extension.py").write_text("'>>> -std=c++20'\ncxx = '-std=c++17'\nnvcc = '-std=c++17'")
+    assert runtime_library._cxx_standard(tmp_path) == "c++17"
+
+
 def test_the_flags_are_found_without_a_call_that_initializes_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(torch.__config__, "show")
     runtime_library.torch_flags()

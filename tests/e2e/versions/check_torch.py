@@ -71,6 +71,13 @@ def test_each_build_trains_to_the_same_bits(name: str) -> None:
     assert digests.items() <= trained("development", "development").items()
 
 
+@pytest.mark.parametrize("name", ENVIRONMENTS)
+def test_the_cxx_standard_is_that_of_each_build(name: str) -> None:
+    script = "import torch, relaxc.build.runtime_library as r; print(*r.torch_flags().defines, torch.__config__.show())"
+    output = run(built(name), "-c", script)
+    assert re.search(r"-std=c\+\+(\d\d)", output)[1] == re.search(r"C\+\+ Version: 20(\d\d)", output)[1]
+
+
 @pytest.mark.parametrize("names", [("oldest", "newest"), ("clang", "newest")], ids="-with-".join)
 def test_different_builds_train_together(names: tuple[str, str]) -> None:
     assert trained(*names).items() <= trained("development", "development").items()
