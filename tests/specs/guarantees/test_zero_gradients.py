@@ -17,6 +17,7 @@ from guarantees import (
     batch,
     cases,
     distributed,
+    is_asynchronous,
     lacked_by,
     plan_of,
     steps_of,
@@ -30,6 +31,8 @@ CASES = pytest.mark.parametrize(("spec", "entry_point"), [(DDP, "wrapper"), *cas
 PERIOD = 16
 """The steps after which a layer is frozen. Its updates in flight may arrive during the next PERIOD steps."""
 ROUNDING = 3e-6
+ASYNCHRONOUS_ROUNDING = 2e-3
+"""If only one worker of a pair has applied a round so far, their average has the quantization error of that round."""
 IS_LIVE_ROW = (torch.arange(WIDTH) % 16 == 9)[:, None]
 """The two rows with a gradient. They share codec blocks with zero rows, and are fewer than the rank of `low_rank`."""
 IS_LIVE_ELEMENT = torch.rand(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)) < 0.5
@@ -75,7 +78,8 @@ def test_a_frozen_or_unused_parameter_stays(pool: Pool, spec: str, entry_point: 
     has_warning = any("layers.unused" in warning for warning in warnings)
     assert not (has_warning and entry_point == "wrapper" and plan_of(spec).manifest.longest_delay == 0), warnings
     frozen, unused = change("frozen", 2, 3) / change("frozen", 0, 1), change("unused", 0, 3)
-    holds = frozen < 0.05 and (unused < ROUNDING or has_warning)
+    tolerance = ASYNCHRONOUS_ROUNDING if is_asynchronous(spec) else ROUNDING
+    holds = frozen < 0.05 and (unused < tolerance or has_warning)
     assert is_as_declared(spec, "unused parameters", holds), (frozen, unused)
 
 
