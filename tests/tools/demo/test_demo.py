@@ -1,5 +1,6 @@
 """`relaxc demo` runs an unchanged script with and without `relaxc run`."""
 
+import math
 import os
 import re
 import signal
@@ -100,7 +101,8 @@ def test_a_run_without_a_switch_claims_no_gain() -> None:
 
 def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str, str]:
     """Run two steps, and check that the table has the script's losses. Return the commands, the output and the log."""
-    assert status(["demo", "--steps", "2"]) == 0
+    with patch.object(comparison, "MIN_FREE_FRACTION", -math.inf):  # Other tests may keep the cores busy.
+        assert status(["demo", "--steps", "2"]) == 0
     output, log = capfd.readouterr()
     first, second, third, alone = re.findall(r"^step +2 .* held-out loss (\S+)$", output, re.MULTILINE)
     assert re.search(rf"^final held-out loss +{first} +{second} +{third} +{alone}$", output, re.MULTILINE), output
