@@ -199,7 +199,9 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
         manifest = msgspec.structs.replace(manifest, **sizes)
         step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network, processor)
-        assert step == pytest.approx(median(row[name]), rel=0.2), name
+        # The 8 processes of `late_updates` need about 1 s of processor time in a step, and wait for each other's turns.
+        is_crowded = name == "late_updates" and row["per_host"] > 1
+        assert step == pytest.approx(median(row[name]), rel=0.35 if is_crowded else 0.2), name
 
 
 @pytest.mark.slow
