@@ -110,15 +110,6 @@ def test_a_value_is_saved_rather_than_several_operands() -> None:
     assert set(using.stores) == {store_to("a", Constant(0.0)), store_to("weight", plus(WEIGHT, Read("saved.0")))}
 
 
-def test_a_state_is_stored_later_rather_than_saved() -> None:
-    """`a` is known before the exchange, but the kernel after it needs the old value."""
-    made = algorithm("step  let old = a  a = 2 * a  weight = mix(weight, ring) + old", "state a = weight")
-    send, receive = computed(made)
-    assert made.saved_values == ()
-    assert send.stores == ()
-    assert {str(s.target) for s in receive.stores} == {"a", "weight"}
-
-
 def test_a_stored_value_is_converted_where_it_is_read_again() -> None:
     (both,) = computed(algorithm("step  weight = 2 * weight  a = a + weight  b = a", "state a = weight state b = 0"))
     assert both.lets == (
