@@ -13,9 +13,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from relaxc.compiler.analysis.summary import split_gradient_exchange
-from relaxc.compiler.ir.inference import replication_facts
-from relaxc.compiler.ir.program import Assign, Body, Statement, Step, assigns, flattened
+from relaxc.compiler.ir.program import Assign, Body, Statement, assigns, flattened
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.numerics.functions import Array, keep_where_nonfinite
 from relaxc.compiler.reference.async_schedule import PendingBlock, PendingLet
@@ -133,15 +131,6 @@ def keep_if_nonfinite(old: float | Array, new: float | Array) -> float | Array:
 def last_gradient_assignment(statements: tuple[Statement, ...]) -> Assign | None:
     """Return the statement after which `backward()` returns, or None if it returns before the first statement."""
     return next((s for s in reversed([*flattened(statements)]) if assigns(s, "grad")), None)
-
-
-def has_replicated_gradient(body: Body) -> bool:
-    """Whether `.grad` is equal on all workers when `backward()` returns."""
-    if split_gradient_exchange(body.statements)[0] is not None:
-        return True
-    steps = any(isinstance(s, Step) for s in body.statements)
-    assigns_gradient = last_gradient_assignment(body.statements) is not None
-    return steps and assigns_gradient and replication_facts(body).summary == "replicated"
 
 
 def clip_gradients(scopes: Sequence[Scope], replicated: Sequence[bool], max_norm: float) -> None:

@@ -49,7 +49,7 @@ from typing import Any
 
 import numpy as np
 
-from relaxc.compiler.ir.inference import infer_types, type_of
+from relaxc.compiler.ir.inference import LOCAL, infer_types, replication_facts, type_of
 from relaxc.compiler.ir.program import (
     After,
     Assign,
@@ -86,7 +86,6 @@ from relaxc.compiler.reference.environment import (
     Values,
     clip_gradients,
     first_value,
-    has_replicated_gradient,
     keep_if_nonfinite,
     last_gradient_assignment,
 )
@@ -159,7 +158,7 @@ class Interpreter:
         self._elements_before, self._elements = elements_before(parameters)
         self.optimizer = optimizer
         self.max_norm = max_norm
-        self._replicated = [max_norm is not None and has_replicated_gradient(body) for body in program.bodies]
+        self._replicated = [max_norm is not None and replication_facts(b).gradient < LOCAL for b in program.bodies]
         self.iteration = 0
         self.bodies = assign([body.selector for body in program.bodies], parameters)
         self.residuals: dict[tuple[int, int], Residuals] = {}

@@ -285,8 +285,11 @@ def optimizer_signature(
     manifest: Manifest, model: ModelParameters, optimizers: Sequence[torch.optim.Optimizer]
 ) -> dict[str, list[str]]:
     """Return the settings and states of the optimizers, if the plan needs them to be equal on all workers."""
-    if any(body.replication != "replicated" for body in manifest.bodies):
+    if not manifest.keeps_replicas_equal:
         return {}
+    settings = {"setting of an optimizer": optimizer_settings(optimizers)}
+    if not all(body.has_replicated_optimizer for body in manifest.bodies):
+        return settings
     names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}
     states = []
     # After a load, ZeroRedundancyOptimizer has only this rank's shard of the states.
@@ -294,7 +297,7 @@ def optimizer_signature(
         for parameter, state in optimizer.state.items():
             if id(parameter) in names:
                 states.append(f"{names[id(parameter)]}: {_summary(state)}")
-    return {"setting of an optimizer": optimizer_settings(optimizers), OPTIMIZER_STATE: sorted(states)}
+    return settings | {OPTIMIZER_STATE: sorted(states)}
 
 
 def _summary(state: dict[str, Any]) -> str:

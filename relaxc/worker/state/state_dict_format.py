@@ -258,8 +258,8 @@ def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.T
         if entry.bucket.holds_gradients:
             return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
         body = scheduled.manifest.bodies[entry.bucket.body]
-        is_replicated = body.replication == "replicated" and not entry.is_error_state(scheduled)
-        return saved.mean(entry.key, entry.elements, is_replicated)
+        is_local_state = entry.buffer.kind == "state" and entry.buffer.name not in body.replicated_states
+        return saved.mean(entry.key, entry.elements, body.replication == "replicated" and not is_local_state)
     if saved.same_workers:
         return saved.own(entry.key, entry.elements)
     first = entry.first + (0 if scheduled.host_slices is None else scheduled.host_slices.own[parameter.index].first)

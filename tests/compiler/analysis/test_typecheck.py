@@ -139,7 +139,12 @@ def test_a_state_that_depends_on_lr_is_known_at_the_step_only() -> None:
         ("grad = mix(grad, ring) step weight = mix(weight, ring)", "local"),
         ("step", "local"),
         ("every 4 { grad = mean(grad) } step", "local"),
-        ("every 4 { let late = mean(grad) after 2 { grad = late } } step", "replicated"),
+        ("every 4 { let late = mean(grad) after 2 { grad = late } } step", "local"),
+        ("grad = mean(grad) step every 2 { let r = rank after 1 { weight += r } weight = mean(weight) }", "runs"),
+        (
+            "grad = mean(grad) step phase p for 2 { let r = rank after 1 { weight += r } weight = mean(weight) }",
+            "local",
+        ),
         ("step weight = mean(weight)", "replicated"),
         ("step weight = mix(weight, complete)", "local"),
         ("step every 4 { weight = mean(weight) }", "runs"),
