@@ -15,6 +15,7 @@ from relaxc.worker.exchange.intra_host_sliced_mean import IntraHostSlicedMean
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.intra_host_sync import IntraHostSync
 from relaxc.worker.setup.argument_checks import AttachOptions
+from relaxc.worker.unscaled_gradients import UnscaledGradients
 
 
 class Countdown:
@@ -74,6 +75,7 @@ class BackwardPass:
         """Returns the factor by which the loop has multiplied the loss of the pass that begins."""
         self.intra_host_sync = None if host is None else IntraHostSync(options, scheduled, connection)
         self._connection = connection
+        self._unscaled = UnscaledGradients(scheduled, connection)
         self._parameters = checked.parameters
         self._groups = scheduled.optimizer_groups
         self._indices = {id(tensor): index for index, tensor in enumerate(checked.parameters.tensors)}
@@ -106,7 +108,8 @@ class BackwardPass:
         if is_second and any(index in countdown.bucket_of for countdown in self._countdowns):
             raise self._second_gradient(index)
         self._given[index] = gradient
-        self._connection.sources[index].grad = self._for_kernels(index, gradient)
+        self._connection.sources[index].grad = gradient = self._for_kernels(index, gradient)
+        self._unscaled.unscale(index, gradient)
         if is_second:
             return
         if (host := self._connection.host) is None:
@@ -171,6 +174,7 @@ class BackwardPass:
             self._send_buckets(unsent)  # A worker that had all gradients has already sent these buckets in this order.
         mean = connection.host and connection.host.mean
         connection.gradients.finish(mean.gather if isinstance(mean, IntraHostSlicedMean) else None)
+        self._unscaled.rescale()
 
     def optimizers(self) -> set[int]:
         """Return the optimizers whose parameters take part in this pass. The processes of a host must agree on them."""

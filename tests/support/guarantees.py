@@ -30,7 +30,7 @@ RECOMMENDED = (*measured.DEFAULT, *measured.RECOMMENDED)
 OTHERS = tuple(name for name in library.specs() if name not in RECOMMENDED)
 GUARANTEES = (
     "unused parameters", "zero rows", "zero elements", "corrupt batches", "resumes", "weight decay", "schedules",
-    "freed models",
+    "loss scaling", "freed models",
 )  # fmt: skip
 ENTRY_POINTS = ("wrapper", "attach", "elastic")
 MAX_SETTINGS = {"period": 8, "warmup": 8, "start": 8, "epoch": 4, "double": 8, "longest": 4, "late": 3}

@@ -1,4 +1,4 @@
-"""Measure how much of a value a codec keeps.
+"""Measure how much of a value a codec keeps, and whether the codec is scale-invariant.
 
 A codec has the contraction d if |x - decode(encode(x))|^2 <= (1 - d) |x|^2. The guarantee for every x is far below the
 usual case (k / n for the k largest of n elements), so d is measured on samples. A normal sample stands for changes of
@@ -23,6 +23,8 @@ SEED = 0
 DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
 """The factors by which a sample is scaled. Most codecs adapt to the values of a block, so the factor doesn't matter."""
+LOSS_SCALES = tuple(2.0**exponent for exponent in (-36, -25, -12, 11, 24, 35))
+"""The factors of `is_scale_invariant`. With them, the sample covers the magnitudes of scaled and unscaled gradients."""
 LOG_DEVIATION = 0.65
 """The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, the
 relative squared error of 1bit is about the same for the sample as for the gradients of distilgpt2 (0.58)."""
@@ -55,6 +57,15 @@ def may_amplify_error(codec: Codec) -> bool:
     return any(not _kept_fraction(codec, sample * scale) > 0 for sample in samples for scale in SCALES)
 
 
+@lru_cache(maxsize=256)
+def is_scale_invariant(codec: Codec) -> bool:
+    """Whether multiplying a sample by a power of two multiplies its decoded value by exactly the same factor."""
+    sample = heavy_tailed_sample().copy()
+    sample[: ELEMENTS // 8] = 0
+    decoded = _round_trip(codec, sample)
+    return all((_round_trip(codec, sample * scale) / scale == decoded).all() for scale in LOSS_SCALES)
+
+
 @cache
 def heavy_tailed_sample() -> NDArray[Any]:
     """Return normal values times log-normal factors, as f32: like gradients, they differ widely in size."""
@@ -65,12 +76,16 @@ def heavy_tailed_sample() -> NDArray[Any]:
 
 
 def _kept_fraction(codec: Codec, value: NDArray[Any]) -> float:
+    error = value - _round_trip(codec, value)
+    return 1 - float((error.astype(float) ** 2).sum() / (value.astype(float) ** 2).sum())
+
+
+def _round_trip(codec: Codec, value: NDArray[Any]) -> NDArray[Any]:
     # `relaxc check` starts faster without numpy.
     from relaxc.compiler.numerics.codecs import decode, encode
 
     keys = parameter_keys(message_key(SEED, 0, 0, 0), 0)
-    error = value - decode(codec, encode(codec, value, keys), value.size, value.dtype)
-    return 1 - float((error.astype(float) ** 2).sum() / (value.astype(float) ** 2).sum())
+    return decode(codec, encode(codec, value, keys), value.size, value.dtype)
 
 
 @cache

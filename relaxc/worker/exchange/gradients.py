@@ -57,7 +57,7 @@ class GradientBuckets:
         if scale in (self.scale, 0):  # A diverged run reaches 0, and a later call would divide by it.
             return
         self.engine.drain()
-        for residuals in (bucket.memory.residuals[0] for bucket in self.buckets):
+        for residuals in (bucket.memory.residuals[0] for bucket in self.buckets if has_scaled_residuals(bucket)):
             residuals.worker.tensor.mul_(scale / self.scale)
             residuals.owner.tensor.mul_(scale / self.scale)
         self.scale = scale
@@ -105,6 +105,11 @@ class GradientBuckets:
         if self.equilibration.is_measuring:
             self.engine.wait(self._job, len(self.buckets))
             self.equilibration.update(self.passes - 1)
+
+
+def has_scaled_residuals(bound: BoundBucket) -> bool:
+    """Whether the residuals of a bucket are multiplied by the loss scale."""
+    return bound.bucket.holds_gradients and not bound.bucket.program.transfers[0].exchange.needs_unscaling
 
 
 def _views_of_buffer(bucket: BoundBucket) -> list[torch.Tensor]:

@@ -29,6 +29,7 @@ from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
 from relaxc.worker.exchange.buffers import F8, F8_SCALE, NamedBuffer, real_type
+from relaxc.worker.exchange.gradients import has_scaled_residuals
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 
 RESIDUAL_KINDS = frozenset({"residual", "owner"})
@@ -143,7 +144,7 @@ def entries(connection: Connection) -> Iterator[Entry]:
                 continue
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
-            scale = connection.gradients.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
+            scale = connection.gradients.scale if has_scaled_residuals(bound) and buffer.kind in RESIDUAL_KINDS else 1.0
             scale = F8_SCALE if buffer.flat.tensor.dtype == F8 else scale
             yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
 
