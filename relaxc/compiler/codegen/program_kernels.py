@@ -103,10 +103,6 @@ class AlgorithmExpressions(Arithmetic):
             return self.scope.operands.load(self.builder, operand, OperandType.TENSOR)
         return super().value(e)
 
-    def folded(self, e: Expression) -> Expression:
-        constant = literal(self.scope.plain(e)) if self.scope.is_scalar(e) else None
-        return e if constant is None else Constant(constant)
-
     def reduce(self, function: str, value: int) -> int:
         self.scope.has_reduction = True
         return super().reduce(function, value)

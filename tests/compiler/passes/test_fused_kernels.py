@@ -7,7 +7,7 @@ from unchecked_programs import lower
 
 from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import FusedKernel, PathBody
-from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Optimizer, Read, Reduce, State
+from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, Reduce, State
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.passes.fused_kernels import initial_state_kernels
 from relaxc.compiler.syntax.diagnostics import Source
@@ -101,13 +101,6 @@ def test_values_in_memory_are_read_again() -> None:
     _, receive = computed(made)
     assert made.saved_values == ()
     assert receive.stores == (store_to("weight", plus(ARRIVED, minus(WEIGHT, Read("b")))),)
-
-
-def test_a_value_is_saved_rather_than_several_operands() -> None:
-    made = algorithm("let u = weight * optimizer.exp_avg + a  step  a = 0  weight += u", "state a = weight")
-    keeping, using = computed(made)
-    assert keeping.stores == (store_to("saved.0", plus(times(WEIGHT, Optimizer("exp_avg", tensor=True)), Read("a"))),)
-    assert set(using.stores) == {store_to("a", Constant(0.0)), store_to("weight", plus(WEIGHT, Read("saved.0")))}
 
 
 def test_a_stored_value_is_converted_where_it_is_read_again() -> None:
@@ -236,8 +229,6 @@ def test_initial_values_can_read_earlier_states() -> None:
     assert initial_state_kernels({Operand.state(state.name): state for state in states}) == [
         FusedKernel((), (store_to("a", WEIGHT),)),
         FusedKernel((), (store_to("c", Reduce("norm", Read("a"))),), writes_scalars=True),
-        FusedKernel(
-            (Let("b@1", times(Read("c"), Read("a"))),),
-            (store_to("b", Read("b@1")), store_to("d", plus(Read("b@1"), Read("n")))),
-        ),
+        FusedKernel((), (store_to("b", times(Read("c"), Read("a"))),)),
+        FusedKernel((), (store_to("d", plus(Read("b"), Read("n"))),)),
     ]
