@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 ELEMENTS = 8192
+MAX_FITTED_BLOCKS = 16
+"""numpy encodes `fitted` block by block, so the whole sample would take minutes for short blocks."""
 SEED = 0
 DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
@@ -60,8 +62,8 @@ def may_amplify_error(codec: Codec) -> bool:
 @lru_cache(maxsize=256)
 def is_scale_invariant(codec: Codec) -> bool:
     """Whether multiplying a sample by a power of two multiplies its decoded value by exactly the same factor."""
-    sample = heavy_tailed_sample().copy()
-    sample[: ELEMENTS // 8] = 0
+    sample = _shortened(codec, heavy_tailed_sample()).copy()
+    sample[: sample.size // 8] = 0
     decoded = _round_trip(codec, sample)
     return all((_round_trip(codec, sample * scale) / scale == decoded).all() for scale in LOSS_SCALES)
 
@@ -76,8 +78,14 @@ def heavy_tailed_sample() -> NDArray[Any]:
 
 
 def _kept_fraction(codec: Codec, value: NDArray[Any]) -> float:
+    value = _shortened(codec, value)
     error = value - _round_trip(codec, value)
     return 1 - float((error.astype(float) ** 2).sum() / (value.astype(float) ** 2).sum())
+
+
+def _shortened(codec: Codec, sample: NDArray[Any]) -> NDArray[Any]:
+    is_fitted = any(field.wire.kind == "fitted" for field in codec.layout.fields)
+    return sample[: MAX_FITTED_BLOCKS * codec.layout.block] if is_fitted else sample
 
 
 def _round_trip(codec: Codec, value: NDArray[Any]) -> NDArray[Any]:
