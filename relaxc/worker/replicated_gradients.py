@@ -49,7 +49,7 @@ class ReplicatedGradients:
         overflows = self._gather(torch.tensor([_overflows(sources) for sources in self._local], device="cpu"))
         for index, overflow in enumerate(torch.stack(overflows).any(0).tolist()):
             sources = [*self._replicated[index], *self._local[index]]
-            gradient = next((source.grad for source in sources if source.grad is not None), None)
+            gradient = next((s.grad for s in sources if s.grad is not None and s.grad.numel()), None)
             if overflow and gradient is not None:
                 gradient.fill_(torch.nan)  # With inf on some workers and NaN on others, clipping would differ.
 
