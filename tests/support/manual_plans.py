@@ -134,7 +134,7 @@ def body(
 ) -> BodyPlan:  # fmt: skip
     has_buffer = gradient is not None and gradient.codec is None
     native = TransferPlan(gradient, "grad", "grad", block=0, copies=1, has_buffer=has_buffer) if gradient else None
-    return BodyPlan(selector, "relax by hand", native, of, replication, 0)
+    return BodyPlan(selector, "relax by hand", native, of, replication, 0, has_replicated_gradient=native is not None)
 
 
 def manifest(*bodies: BodyPlan, **given: Any) -> Manifest:

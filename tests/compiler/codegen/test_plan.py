@@ -40,6 +40,8 @@ class Known:
     weight_states: tuple[str, ...] = ()
     error_states: tuple[str, ...] = ()
     statistics_states: tuple[str, ...] = ()
+    has_replicated_gradient: bool = False
+    has_replicated_optimizer: bool = False
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
