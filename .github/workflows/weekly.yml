@@ -24,3 +24,5 @@ jobs:
       - name: Allow the user namespaces that emulated hosts need
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --all
+      - if: ${{ !cancelled() }}
+        run: make --keep-going fuzz fuzz-gpu ARGS="--seconds 1200"

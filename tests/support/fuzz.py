@@ -1,60 +1,126 @@
-"""Passes random texts through the compiler for a number of seconds.
+"""Passes random specs through the compiler and to real workers. Each fault is printed as a small case.
 
-The texts are written by the grammar, or are specs with random changes. For each the compiler must return a program or
-diagnostics. If it does anything else, the text is printed and the exit status is 1.
+    fuzz.py --seconds 600                       new seeds; the stages share the time
+    fuzz.py --stage workers --seed 7 --count 1  one seed again
+    fuzz.py --stage workers FILE...             saved cases, or your own specs
 
-    python tests/support/fuzz.py --seconds 300 --seed 1
+The stages:
+
+    text      a damaged spec must compile or get a diagnostic
+    source    a random spec must give C++ and CUDA source
+    paths     its optimized paths must give the interpreter's bits in numpy
+    workers   real workers must give these bits too, also after a resume
+
+Under tests/gpu/run.py, the workers train on the mock GPU.
 """
 
 import argparse
+import gc
+import os
 import random
 import sys
 import time
-import traceback
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
 
-from fuzzing import library_texts, mutated, survives, written
+import gpu
+import torch
+from folders import ROOT
+from fuzzing import stages
+from fuzzing.case import Case, Loop
+from fuzzing.generator import random_case
+from fuzzing.mutations import mutant, survives
+from fuzzing.shrinking import shrink
+from pool import Pool
 
-TIME_LIMIT = 10.0
-"""Seconds that the compiler may take for a text."""
+from relaxc.build.compiler import OPTIMIZE
 
-
-def text_of(draw: random.Random, library: list[str]) -> str:
-    kind = draw.random()
-    if kind < 0.4:
-        return written(draw)
-    return mutated(written(draw) if kind < 0.6 else draw.choice(library), draw)
-
-
-def attempt(text: str) -> bool | None:
-    """Return whether `text` is a valid spec, or None if the compiler failed."""
-    start = time.monotonic()
-    try:
-        is_spec = survives(text)
-    except Exception:  # noqa: BLE001 - any exception is a fault of the compiler
-        traceback.print_exc()
-        print(f"--- the text\n{text!r}")
-        return None
-    if time.monotonic() - start > TIME_LIMIT:
-        print(f"--- took {time.monotonic() - start:.0f} s\n{text!r}")
-        return None
-    return is_spec
+SHARES = {"text": 1, "source": 1, "paths": 2, "workers": 6}
+"""The relative time of each stage."""
 
 
-def main() -> int:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=300)
-    parser.add_argument("--seed", type=int, default=0)
-    options = parser.parse_args()
-    draw, library = random.Random(options.seed), library_texts()
-    end, tried, specs, failures = time.monotonic() + options.seconds, 0, 0, 0
-    while time.monotonic() < end:
-        is_spec = attempt(text_of(draw, library))
-        tried += 1
-        specs += is_spec is True
-        failures += is_spec is None
-    print(f"{tried} texts in {options.seconds:g} s, {specs} of them valid specs, {failures} failures")
-    return 1 if failures else 0
+    parser.add_argument("files", nargs="*", type=Path, help="cases to run instead of random ones")
+    parser.add_argument("--stage", choices=SHARES, action="append", help="default: all stages")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed; default: a new one")
+    parser.add_argument("--seconds", type=float, default=600, help="the time for all stages")
+    parser.add_argument("--count", type=int, default=10**9, help="the largest number of seeds for each stage")
+    parser.add_argument("--max-faults", type=int, default=5, help="the number of faults that ends a stage")
+    parser.add_argument("--shrink", type=float, default=120, help="the seconds for making one failing case small")
+    parser.add_argument("--output", type=Path, default=ROOT / "build" / "fuzz", help="the folder for failing cases")
+    return parser.parse_args()
+
+
+def random_cases(stage: str, seeds: range, seconds: float) -> Iterator[tuple[str, Case]]:
+    end = time.monotonic() + seconds
+    for seed in seeds:
+        yield str(seed), Case(Loop(), mutant(seed)) if stage == "text" else random_case(seed)
+        if time.monotonic() > end:
+            return
+
+
+def run_stage(name: str, stage: stages.Stage, cases: Iterable[tuple[str, Case]], options: argparse.Namespace) -> int:
+    """Check the cases, print their faults and a summary, and return the number of faults."""
+    counts: Counter[str] = Counter()
+    for label, case in cases:
+        verdict = stages.verdict_of(stage, case)
+        counts["faults" if verdict.is_fault else verdict.kind] += 1
+        if verdict.is_fault or (options.files and verdict.details):
+            print(f"--- {name} {label}: {verdict.kind}\n{verdict.details}")
+        if verdict.is_fault:
+            small = shrink(case, partial(has_fault, stage, verdict.kind), options.shrink)
+            save_and_print(small, name, options.output / f"{name}_{label}.relax")
+        if counts["faults"] == options.max_faults:
+            break
+    print(f"{name}: {counts['ok']} ok, {counts['refused']} refused, {counts['faults']} faults", flush=True)
+    return counts["faults"]
+
+
+def has_fault(stage: stages.Stage, kind: str, case: Case) -> bool:
+    return stages.verdict_of(stage, case).kind == kind
+
+
+def save_and_print(case: Case, stage: str, path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(str(case))
+    target = "fuzz-gpu" if gpu.IS_MOCK else "fuzz"
+    print(f'{case}repeat it with: make {target} ARGS="--stage {stage} {os.path.relpath(path, ROOT)}"\n', flush=True)
+
+
+def prepare_process() -> None:
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(Path(__file__).parent)])  # for the pool's fork server
+    os.environ.setdefault(OPTIMIZE, "0")
+    torch.set_num_threads(1)  # The workers have one thread too, which gives equal bits in functions of matrices.
+    warnings.simplefilter("ignore", RuntimeWarning)  # numpy warns of each overflow.
+    gc.freeze()  # Collections then skip the objects of torch's modules.
+    gc.set_threshold(200_000)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the stages, and return the exit status."""
+    pool = Pool()
+    by_name = {
+        "text": lambda case: survives(case.spec),
+        "source": stages.source,
+        "paths": stages.paths,
+        "workers": partial(stages.workers, pool, "cuda" if gpu.IS_MOCK else "cpu"),
+    }
+    shares = {name: SHARES[name] for name in options.stage or SHARES}
+    saved = [(path.stem, Case.parse(path.read_text())) for path in options.files]
+    seeds, faults = range(options.seed, options.seed + options.count), 0
+    if not saved:
+        print(f"the first seed is {options.seed}", flush=True)
+    for name, share in shares.items():
+        cases = saved or random_cases(name, seeds, options.seconds * share / sum(shares.values()))
+        faults += run_stage(name, by_name[name], cases, options)
+    pool.close()
+    return 1 if faults else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    prepare_process()
+    sys.exit(run(parse_arguments()))

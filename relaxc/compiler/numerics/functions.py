@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from relaxc.compiler.ir.paths import STORED
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, Reduce, SelfWeight, name_of
 from relaxc.plan import scalar_expressions
 from relaxc.plan.message_layout import LANES
@@ -166,8 +167,8 @@ def is_number(e: Expression, numbers: Container[str]) -> bool:
             return True
         case Read() | Optimizer():
             return name_of(e) in numbers
-        case Apply(arguments=arguments):
-            return all(is_number(a, numbers) for a in arguments)
+        case Apply(function=function, arguments=arguments):
+            return function != STORED and all(is_number(a, numbers) for a in arguments)
     return False
 
 

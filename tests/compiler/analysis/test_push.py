@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cases import one_in
-from random_programs import check_agreement
+from path_agreement import check_agreement
 from verified_programs import to_program
 
 from relaxc.compiler import pipeline

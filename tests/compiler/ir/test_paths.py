@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from cases import pairs
 from operands import store_to
+from path_agreement import check_agreement
 from path_runner import PathRunner
-from random_programs import check_agreement
 from unchecked_programs import lower
 
 from relaxc.compiler.check.check import check

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from cases import examples, short_or_full
-from fuzzing import PIECES, library_texts, mutated, survives, written
+from fuzzing.mutations import PIECES, library_texts, mutant, mutated, survives
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,14 +27,14 @@ def test_mutations(seed: int) -> None:
 
 @settings(max_examples=examples(250), derandomize=True)
 @given(st.integers(0, 2**32))
-def test_texts_by_the_grammar(seed: int) -> None:
-    survives(written(random.Random(seed)))
+def test_mutants(seed: int) -> None:
+    survives(mutant(seed))
 
 
 @pytest.mark.slow
-def test_some_texts_by_the_grammar_are_specs() -> None:
+def test_some_mutants_are_specs() -> None:
     """Otherwise the other tests would test diagnostics only."""
-    assert sum(survives(written(random.Random(seed))) for seed in range(200)) >= 5
+    assert sum(survives(mutant(seed)) for seed in range(200)) >= 5
 
 
 @settings(max_examples=examples(150), derandomize=True)

@@ -5,17 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from cases import examples
-from hypothesis import HealthCheck, given, settings
+import pytest
+from cases import examples, short_or_full
+from fuzzing import stages
+from fuzzing.generator import random_case
+from hypothesis import given, settings
 from hypothesis import strategies as st
-from random_programs import bodies, check_agreement
 from route_messages import MessageInterpreter
 from verified_programs import to_program
 
 from relaxc.compiler import pipeline
-from relaxc.compiler.ir.program import Body, Program
 from relaxc.compiler.reference.interpreter import Interpreter
-from relaxc.compiler.syntax.diagnostics import Source, SpecError
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.parameters import Parameter
 
 CODECS = ["8bit", "quadratic", "two_means(64)", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
@@ -28,10 +29,7 @@ SPECS = st.one_of(
     st.builds(FORM, st.sampled_from(CODECS[:-1]), st.just("capped"), st.just("auto"), st.integers(0, 2)),
     st.builds(FORM, st.sampled_from(SELECTING), FEEDBACKS, st.sampled_from(["auto", "gather"]), st.integers(0, 2)),
 )
-REFUSALS = {"RX0340", "RX0341", "RX0342", "RX0343"}
-"""Errors with which passes may refuse a random program."""
-MAX_REFUSED_FRACTION = 0.1
-"""The largest part of the programs that passes may refuse."""
+MAX_REFUSED_FRACTION = 0.2
 SIZES = st.lists(st.integers(0, 60), min_size=1, max_size=3)
 
 
@@ -98,24 +96,17 @@ def test_results_and_residuals_add_up_to_the_gradients(setting: tuple[str, str],
     np.testing.assert_allclose(applied + remaining, contributed, rtol=1e-9, atol=1e-9)
 
 
-def test_paths_give_the_results_of_their_program() -> None:
-    """The passes may refuse only a small fraction of the random programs."""
-    refused: list[bool] = []
-
-    @settings(max_examples=examples(80), suppress_health_check=list(HealthCheck))
-    @given(bodies(), st.integers(1, 4), st.sampled_from(["f32", "bf16", "f64"]), st.integers(0, 2**31))
-    def run(body: Body, workers: int, dtype: str, seed: int) -> None:
-        refused.append(is_refused(body, workers, dtype, seed))
-
-    run()
-    assert sum(refused) <= MAX_REFUSED_FRACTION * len(refused)
-
-
-def is_refused(body: Body, workers: int, dtype: str, seed: int) -> bool:
-    try:
-        check_agreement(Program((body,)), workers, seed, dtype)
-    except SpecError as error:
-        if error.diagnostics[0].code not in REFUSALS:
-            raise
-        return True
-    return False
+@pytest.mark.parametrize(
+    "features",
+    [(), *(pytest.param(each, marks=pytest.mark.slow) for each in (("async",), ("async", "messages"), ("matrices",)))],
+    ids=str,
+)
+def test_paths_give_the_results_of_their_program(features: tuple[str, ...]) -> None:
+    """This also checks the inferred replication. The compiler may refuse only a small fraction of the programs."""
+    count, refused = short_or_full(16, 100), 0
+    for seed in range(count):
+        case = random_case(seed, features)
+        verdict = stages.verdict_of(stages.paths, case)
+        assert not verdict.is_fault, f"{case}{verdict.details}"
+        refused += verdict.kind == stages.REFUSED
+    assert refused <= MAX_REFUSED_FRACTION * count

@@ -8,16 +8,16 @@ from typing import Any
 import numpy as np
 import pytest
 from cases import examples
-from hypothesis import HealthCheck, given, settings
+from fuzzing.case import Case
+from fuzzing.generator import random_case
+from fuzzing.stages import REFUSED, verdict_of
+from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
-from random_programs import Descent, assert_same, bodies, drawn
+from path_agreement import Descent, assert_same, drawn
 
-from relaxc.compiler.ir.program import Body, Program
 from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter
-
-SIZES = (9, 0, 33)
 
 
 class RowDescent(Descent):
@@ -30,10 +30,11 @@ class RowDescent(Descent):
 
 @pytest.mark.slow
 @settings(max_examples=examples(60), suppress_health_check=list(HealthCheck))
-@given(bodies(), st.integers(1, 4), st.sampled_from(["f32", "bf16", "f64"]), st.integers(0, 2**31))
-def test_both_interpreters_give_the_same_bits(body: Body, workers: int, dtype: str, seed: int) -> None:
-    program = Program((body,))
-    parameters = [Parameter(n, f"p{n}", (size,), dtype) for n, size in enumerate(SIZES)]
+@given(st.integers(0, 2**31))
+def test_both_interpreters_give_the_same_bits(seed: int) -> None:
+    case = random_case(seed)
+    assume("async" not in case.spec and verdict_of(Case.checked, case).kind != REFUSED)
+    program, parameters, workers = case.checked().program, case.parameters, case.loop.workers
     draw = np.random.default_rng(seed)
     start = [drawn(draw, p) for p in parameters]
     slow = Interpreter(program, parameters, workers, seed, start, Descent())
