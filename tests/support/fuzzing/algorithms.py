@@ -81,9 +81,11 @@ class AlgorithmWriter(ExpressionWriter):
         delays = [] if "after" in around else ["after", "async"] if self.is_after_backward else ["after"]
         return [kind for kind in ("every", "phase", *delays) if self.draws.has(kind)]
 
-    def let(self) -> str:
+    def let(self, is_exchanged: bool = False) -> str:
         name, kind = self.draws.new_name("v"), self.kind()
         value = self.value(kind)
+        if is_exchanged and kind != NUMBER:
+            value = self.exchange_of_scalar(value) if kind == SCALAR else self.exchange(value)
         self.names[name] = kind
         return f"let {name} = {value}"
 
@@ -107,7 +109,7 @@ class AlgorithmWriter(ExpressionWriter):
     def blocks(self, kind: str, around: tuple[str, ...]) -> list[str]:
         draws, inside = self.draws, (*around, kind)
         if kind == "after":
-            return [self.let(), *self.block(f"after {draws.randint(1, 3)}", inside)]
+            return [self.let(is_exchanged=draws.chance(0.6)), *self.block(f"after {draws.randint(1, 3)}", inside)]
         if kind == "every":
             return self.block(f"every {self.period()}", inside)
         lengths = [draws.randint(1, 4), draws.pick(3, 100)][: draws.randint(1, 2)]
