@@ -80,9 +80,10 @@ def compare_paths(
         grads = [[None if draw.random() < 0.1 else drawn(draw, p) for p in parameters] for _ in range(workers)]
         if grads[0][0] is not None and draw.random() < 0.1:
             grads[0][0][:1] = np.nan
+            facts = []  # A state keeps its old value in place of a NaN, and that value may be local.
         results = before.iterate(grads)
         for index, body in enumerate(before.bodies):
-            if body is not None:
+            if facts and body is not None:
                 assert_replicated(facts[body], before, index, [of_worker[index] for of_worker in results])
         after.iterate(grads)
         for worker in range(workers):

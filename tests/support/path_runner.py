@@ -234,7 +234,7 @@ class _Evaluator(Evaluator):
             case Apply(function=function, arguments=(value,)) if function == STORED:
                 return round_to(self.full(self.array(value)), self.dtype)
             case Apply(function=function, arguments=(new, old)) if function == FINITE:
-                return keep_where_nonfinite(self.array(old), self.array(new))
+                return keep_where_nonfinite(*np.broadcast_arrays(self.array(old), self.array(new)))
         return super().array(e)
 
     def full(self, value: float | Array) -> Array:

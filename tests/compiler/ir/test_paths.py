@@ -237,7 +237,7 @@ def test_a_kernel_stores_only_the_last_of_the_weights_around_a_delayed_block() -
 
 def test_a_path_lists_its_captured_host_scalars() -> None:
     path = body(algorithm(*ALGORITHMS["a captured number"])).paths[0]
-    assert path.captures == ((1, "late.rate", "rate"),)
+    assert path.captures == ((1, "late.1.rate", "rate"),)
 
 
 def test_an_after_gets_the_state_of_the_optimizer_from_the_iteration_that_started_it() -> None:
