@@ -46,6 +46,11 @@ class Stack(NamedTuple):
         return self.matrices * (self.measured_rows + self.measured_columns)
 
 
+def measures_norms(exchange: int) -> bool:
+    """Whether an exchange measures the norms. Exchange 1 does, since exchange 0 scales only rows or only columns."""
+    return exchange % PERIOD == 0 or exchange == 1
+
+
 def stack_of(parameter: Parameter) -> Stack | None:
     """Return the matrices of a parameter, or None if it gets no scales.
 

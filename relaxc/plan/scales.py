@@ -5,6 +5,9 @@ its gap is at least the value of `equilibrate`. Each measurement proposes a scal
 the largest power of two that exceeds neither its gap nor 2^LARGEST_EXPONENT. For other rows, it is 1. A row gets the
 smaller of its last two proposals. The same holds for columns.
 
+A row and a column may be weak because of the same elements, which must not be scaled twice. So the norm of a row
+includes the scales of the columns, and vice versa, and a measurement raises the scales of only one side of a matrix.
+
 Workers with different scales would get different means. So all workers start from the same norms, and this module uses
 only operations that give the same bits on each machine.
 """
@@ -52,17 +55,24 @@ class Scales:
         return [side for side in (lines[:, :rows, None], lines[:, None, rows:]) if side.size]
 
     def update(self, norms: Lines) -> Lines:
-        """Take a measurement: the L1 norms in f64, summed over the workers. Return where the scales have changed.
+        """Take the L1 norms of the scaled gradients in f64, summed over the workers. Return where a scale has changed.
 
-        A matrix whose gradient is zero or not finite keeps its state.
+        A line that is zero keeps its state, and so does a matrix that is not finite.
         """
-        is_measured = np.isfinite(norms).all(axis=1) & norms.any(axis=1)
-        sides = np.hsplit(norms[is_measured], [self.stack.measured_rows])
+        is_measured = np.isfinite(norms).all(axis=1, keepdims=True) & (norms > 0)
+        sides = np.hsplit(norms / self.factors, [self.stack.measured_rows])
         proposed = np.hstack([self._proposed(side) for side in sides])
-        before = self.exponents[0].copy()
-        self.exponents[:, is_measured] = np.minimum(proposed, self.exponents[1, is_measured]), proposed
-        changed: Lines = self.exponents[0] != before
-        return changed
+        changes = np.where(is_measured, np.minimum(proposed, self.exponents[1]) - self.exponents[0], 0)
+        changes[self._postponed(changes.clip(min=0))] = 0
+        self.exponents[0] += changes
+        self.exponents[1, is_measured] = proposed[is_measured]
+        return changes.astype(bool)
+
+    def _postponed(self, rises: Lines) -> Lines:
+        """Return the rising lines of the side whose exponents rise less on average. In a tie, these are the columns."""
+        rows, columns = np.hsplit(rises, [self.stack.measured_rows])
+        rows_wait = rows.sum(1, keepdims=True) * self.stack.columns < columns.sum(1, keepdims=True) * self.stack.rows
+        return np.hstack([(rows > 0) & rows_wait, (columns > 0) & ~rows_wait])
 
     def _proposed(self, norms: NDArray[Any]) -> NDArray[Any]:
         """Return the exponents for one side of each matrix."""
@@ -70,4 +80,4 @@ class Scales:
             total = norms.cumsum(axis=1)[:, -1:]  # The order within `sum` depends on the processor.
             gaps = total / np.count_nonzero(norms, axis=1, keepdims=True) / norms
         _, exponents = np.frexp(np.minimum(gaps, 2.0**LARGEST_EXPONENT))
-        return np.where((norms > 0) & (gaps >= self._smallest_gap), exponents - 1, 0)
+        return np.where(gaps >= self._smallest_gap, exponents - 1, 0)

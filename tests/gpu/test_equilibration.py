@@ -14,12 +14,12 @@ from weak_rows import SPEC, WITHOUT_SCALES
 
 
 def compare_with_cpu(rank: int, _workers: int, hosts: str, way: str) -> None:
-    """The first step measures, and drops residuals. The second one has the scales."""
+    """The first two steps measure, and drop residuals. The third one has the scales of both sides."""
     device = gpu.use_device(rank)
     options = {"offload": rank == 1} if way == "one rank offloads" else {"transport": way}
     with on_host(hosts, rank):
-        wanted = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 2)
-        found = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 2, device, **options)
+        wanted = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 3)
+        found = weak_rows.means_of_each_kind(rank, loops.plan(SPEC), 3, device, **options)
     torch.testing.assert_close(found, wanted, rtol=0, atol=0, equal_nan=True)
 
 
@@ -31,7 +31,7 @@ def test_the_means_have_the_bits_of_the_cpu(pool: Pool, hosts: str, way: str) ->
 
 
 def count(rank: int, _workers: int, spec: str, has_weak_rows: bool) -> gpu.Counts:
-    """Count the step after the first measurement."""
+    """Count the step after the first two measurements."""
     model = weak_rows.Weights().to(device := gpu.use_device(rank))
     given = {"matrix": (weak_rows.gradient(rank, 0) if has_weak_rows else torch.ones(weak_rows.SHAPE)).to(device)}
     relaxed = loops.attach(spec, model, transport="gloo")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import numpy as np
 import pytest
 
@@ -36,7 +38,7 @@ def scales_after(*gaps: float) -> list[int]:
     scales, found = Scales(Stack(1, 3, 16), 32), []
     for gap in gaps:
         before = scales.factors
-        changed = scales.update(np.array([[1 / gap, 2 - 1 / gap, 0]]))
+        changed = scales.update(np.array([[1 / gap, 2 - 1 / gap, 0]]) * before)
         assert (changed == (scales.factors != before)).all() and (scales.factors[0, 1:] == 1).all()
         found.append(int(scales.factors[0, 0]))
     return found
@@ -56,7 +58,7 @@ def test_a_matrix_that_is_zero_or_not_finite_keeps_its_state(useless: list[float
     scales = Scales(Stack(2, 2, 16), 32)
     scales.update(np.array([[1.0, 127]] * 2))
     before = scales.exponents[:, 0].copy()
-    scales.update(np.array([useless, [1, 1]], np.float64))
+    scales.update(np.array([useless, [1, 1]], np.float64) * scales.factors)
     assert (scales.exponents[:, 0] == before).all() and scales.factors[:, 0].tolist() == [64, 1]
     assert not scales.update(np.array([useless] * 2, np.float64)).any()
 
@@ -72,3 +74,36 @@ def test_each_side_of_each_matrix_has_its_own_mean() -> None:
 
 def test_the_short_rows_and_columns_of_an_adapter_have_no_norms() -> None:
     assert [Stack(1, *shape).norms for shape in ((4096, 8), (8, 4096), (4096, 16))] == [8, 8, 4112]
+
+
+def factors_after(*gradients: np.ndarray) -> list[np.ndarray]:
+    """Return the factor of each element of a matrix after each measurement."""
+    scales, found = Scales(Stack(1, *gradients[0].shape), 32), [1]
+    for gradient in gradients:
+        scaled = gradient * found[-1]
+        scales.update(np.hstack([scaled.sum(1), scaled.sum(0)])[None])
+        found.append(np.multiply(*scales.sides(scales.factors))[0])
+    return found[1:]
+
+
+def blocks(sizes: list[list[float]]) -> np.ndarray:
+    return np.kron(sizes, np.ones((16, 24)))
+
+
+@pytest.mark.parametrize("side", [np.asarray, np.transpose], ids=["row", "column"])
+def test_a_line_that_is_zero_keeps_its_state(side) -> None:
+    found = factors_after(*(side(blocks([[1], [size]])) for size in (0, 1e-3, 0, 1e-3, 1, 0, 1e-3, 0, 1e-3)))
+    assert [factors[-1, -1] for factors in found] == [1, 256, 256, 256, 1, 1, 1, 1, 256]
+
+
+def test_a_block_with_its_own_rows_and_columns_is_never_scaled_twice() -> None:
+    for history in product((0, 1e-3, 1), repeat=4):
+        found = factors_after(*(blocks([[1, 0], [0, size]]) for size in (*history, 1e-3, 1e-3)))
+        assert np.max(found) == found[-1][-1, -1] == 256, history
+
+
+@pytest.mark.parametrize("side", [np.asarray, np.transpose], ids=["rows", "columns"])
+def test_of_two_sides_that_are_weak_independently_the_weaker_one_is_scaled_first(side) -> None:
+    first, second, third = map(side, factors_after(*[side(blocks([[1, 1e-2], [1e-3, 1e-5]]))] * 3))
+    assert (first == blocks([[1, 1], [256, 256]])).all()
+    assert (second == blocks([[1, 32], [256, 256 * 32]])).all() and (third == second).all()

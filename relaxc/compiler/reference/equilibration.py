@@ -3,8 +3,8 @@
 Each worker multiplies its gradient by the scales of the rows and of the columns. The exchange runs on these values, and
 its result is divided by the same scales. So the residuals belong to the scaled values.
 
-In iteration 0 and then once in PERIOD iterations, the workers also sum the L1 norms of the rows and the columns of
-their own gradients. The new scales apply from the next iteration on. Where a scale changes, the residuals become 0,
+In iteration 1 and in each multiple of PERIOD, the workers also sum the L1 norms of the rows and the columns of their
+own scaled gradients. The new scales apply from the next iteration on. Where a scale changes, the residuals become 0,
 since the error of a scaled row would be magnified once its scale has fallen.
 """
 
@@ -30,7 +30,7 @@ def rescaled(operation: np.ufunc, values: Array, scales: Scales, parameter: Para
 
 
 def measure(gradients: Array, scales: Scales, parameter: Parameter) -> Array:
-    """Update the scales from the flat gradients of all workers. Return whether each element's scales have changed."""
+    """Update the scales from the flat, scaled gradients of all workers. Return the elements whose scales changed."""
     stack = scales.stack
     magnitudes = np.zeros(prod(stack))
     with np.errstate(all="ignore"):

@@ -102,7 +102,7 @@ from relaxc.compiler.reference.exchange import (
     shared_keys,
 )
 from relaxc.plan.enums import WHOLE, Extent
-from relaxc.plan.equilibration import PERIOD, Stack, stack_of
+from relaxc.plan.equilibration import Stack, measures_norms, stack_of
 from relaxc.plan.extents import resized, size_of
 from relaxc.plan.parameters import Parameter, assign, elements_before
 from relaxc.plan.random_numbers import geometric, matrix_key, stagger_offset
@@ -449,10 +449,10 @@ class Interpreter:
         if parameter.index not in self.scales:
             self.scales[parameter.index] = Scales(stack, exchange.smallest_gap)
         scales = self.scales[parameter.index]
-        means = self._exchange(exchange, rescaled(np.multiply, gradients, scales, parameter), scope)
-        means = rescaled(np.divide, np.asarray(means), scales, parameter)
-        if self.iteration % PERIOD == 0:
-            self._drop_residuals(exchange, parameter, measure(gradients, scales, parameter))
+        scaled = rescaled(np.multiply, gradients, scales, parameter)
+        means = rescaled(np.divide, np.asarray(self._exchange(exchange, scaled, scope)), scales, parameter)
+        if measures_norms(self.iteration):
+            self._drop_residuals(exchange, parameter, measure(scaled, scales, parameter))
         return means
 
     def _drop_residuals(self, exchange: Exchange, parameter: Parameter, where: Array) -> None:

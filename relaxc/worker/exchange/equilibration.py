@@ -17,7 +17,7 @@ import torch
 
 from relaxc.build import native
 from relaxc.model.parameters import flat_view
-from relaxc.plan.equilibration import MEASURED_AT_ONCE, NORM_BYTES, PERIOD, Stack, stack_of
+from relaxc.plan.equilibration import MEASURED_AT_ONCE, NORM_BYTES, Stack, measures_norms, stack_of
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.scales import Lines, Scales
 from relaxc.plan.schedule.host_slices import HostSlices
@@ -162,16 +162,16 @@ class Equilibration:
     # --- one exchange
 
     def begin(self, passes: int) -> None:
-        self.is_measuring = bool(self.gradients) and passes % PERIOD == 0
+        self.is_measuring = bool(self.gradients) and measures_norms(passes)
         if self.is_measuring:
             self._norms.zero_()
             self.predicted_bytes += self._schedule.sent_bytes
 
     def scale(self, bucket: int) -> None:
         for each in self._by_bucket[bucket]:
+            each.rescale(torch.Tensor.mul_)
             if self.is_measuring:
                 each.measure(self._own_norms[each.parameter.index])
-            each.rescale(torch.Tensor.mul_)
 
     def sum_within_host(self, passes: int) -> None:
         if self._host is not None:

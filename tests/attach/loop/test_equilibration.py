@@ -76,6 +76,32 @@ def test_weak_rows_are_precise_and_the_replicas_stay_equal(pool: Pool, habit: st
     pool.run(with_habit, 2, habit)
 
 
+def with_minor_task(rank: int, workers: int, has_own_inputs: bool, steps_of_task: range) -> None:
+    """The second half of the rows belongs to a task with a small loss weight, which some batches lack."""
+
+    def given(rank: int, step: int) -> torch.Tensor:
+        values = torch.randn(64, 64, generator=torch.Generator().manual_seed(1000 * rank + step))
+        values[32:] *= 1e-3 * (step in steps_of_task)
+        return values * torch.block_diag(*torch.ones(2, 32, 32)) if has_own_inputs else values
+
+    module = Weights(matrix=torch.zeros(64, 64))
+    model = relaxc.DistributedDataParallel(module, spec=loops.plan(SPEC))
+    optimizer = torch.optim.SGD(module.parameters(), lr=1.0)
+    for step in range(steps_of_task.stop):
+        optimizer.zero_grad()
+        model({"matrix": given(rank, step)}).backward()
+        optimizer.step()
+        wanted = sum(given(each, step) for each in range(workers)) / workers
+        rows = 64 if step in steps_of_task[1:] else 32
+        assert worst_error(module.matrix.grad[:rows], wanted[:rows]) < PRECISE, step
+
+
+@pytest.mark.parametrize("has_own_inputs", [False, True])
+@pytest.mark.parametrize(("first", "stride"), [(0, 1), (0, 2), (1, 2), (PERIOD, 1)])
+def test_a_minor_task_and_the_main_task_are_precise(pool: Pool, has_own_inputs: bool, first: int, stride: int) -> None:
+    pool.run(with_minor_task, 2, has_own_inputs, range(first, 2 * PERIOD + 3, stride))
+
+
 def with_exchange(rank: int, workers: int) -> None:
     with relaxc.Exchange(loops.plan(SPEC), torch.zeros(weak_rows.SHAPE)) as first:
         first.all_reduce(gradient(rank, 0))

@@ -92,7 +92,8 @@ def bytes_of_a_period(rank: int, _workers: int, spec: str) -> tuple[float, float
 
 def test_the_counts_of_bytes_have_the_norms(pool: Pool) -> None:
     with_scales, without = (pool.run(bytes_of_a_period, 2, spec)[0] for spec in (SPEC, WITHOUT_SCALES))
-    assert np.subtract(with_scales, without) == pytest.approx([8 * sum(weak_rows.SHAPE)] * 3)
+    measurements = np.subtract(with_scales, without) / (8 * sum(weak_rows.SHAPE))
+    assert measurements == pytest.approx([2, 2, 1]), "only the first period has a second measurement"
 
 
 @pytest.mark.parametrize("largest", [1, 3, 9, 100])
