@@ -10,7 +10,7 @@ from cases import one_in
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
 from relaxc.compiler.spec.spec import Spec
-from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError, render_text
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
 
@@ -59,12 +59,27 @@ def offers(text: str) -> list[str]:
         ("topology=ring", "relax weights { topology = ring }"),
         ("every=8, topology=ring", "relax weights { every = 8, topology = ring }"),
         ("compress=modulo(8bit)", "relax weights { compress = modulo(8bit) }"),
-        ("warmup=100", "relax momentum { warmup = 100 }"),
     ],
 )
 def test_bare_clauses_stand_for_a_statement(text: str, statement: str) -> None:
     (use,) = compiled(text).uses
     assert use.title == statement
+
+
+@pytest.mark.parametrize(
+    "form", ["{}", "compress=8bit, {}", "every=4, {}", "topology=ring, {}", "relax updates {{ {} }}"]
+)
+@pytest.mark.parametrize("clause", ["warmup=100", "b1=0.8", "b2=0.9", "eps=1e-6"])
+def test_neither_bare_clauses_nor_an_offer_replace_the_optimizer(form: str, clause: str) -> None:
+    (error,) = errors(form.format(clause))
+    assert "replaces your optimizer" in render_text([error]) and "relax momentum" not in str(error.help)
+
+
+@pytest.mark.parametrize("text", ["compress=8bit, warmup=100", "warm_up=100", "relax gradients { warmup = 100 }"])
+def test_the_error_for_a_warm_up_shows_a_spec_that_starts_with_exact_steps(text: str) -> None:
+    (error,) = errors(text)
+    (spec,) = re.findall("`(algorithm [^`]*)`", render_text([error]))
+    assert "phase exact for 100 { grad = mean(grad) }" in spec and compiled(spec)
 
 
 def test_the_plan_of_bare_clauses_names_their_statement() -> None:
