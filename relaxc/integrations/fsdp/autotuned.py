@@ -73,10 +73,10 @@ class FsdpModel(WatchedModel, ShardedPasses):
         ShardedPasses.__init__(self, module)
         WatchedModel.__init__(self, self.hooks, parameters, group, arguments, size)
         self.hooks.on_interrupted = weak_call(self._abandon_pass)
-        # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group.
+        # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group that isn't frozen.
         self._mark_calls(module._get_fsdp_state(), "_root_post_backward_final_callback")  # type: ignore[operator]  # noqa: SLF001
-        for fsdp_group in dict.fromkeys(fsdp_groups(module).values()):
-            if fsdp_group.device.type == "cpu":
+        for fsdp_group in set(map(fsdp_groups(module).get, map(id, parameters.tensors))):
+            if fsdp_group is not None and fsdp_group.device.type == "cpu":
                 self._mark_calls(fsdp_group.post_backward, "reduce")
 
     def _mark_calls(self, owner: Any, name: str) -> None:

@@ -93,7 +93,7 @@ def test_shards_that_do_not_divide_the_ranks_are_refused() -> None:
 
 
 def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
-    """The model has 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
+    """The model trains 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
     log = run("--spec four_bits", "plain", "flat_and_wide")["flat_and_wide"]["log"]
     assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
     assert re.search(r"sends 0\.1\d MB per step instead of at least 1\.6\d* MB", log), log

@@ -35,10 +35,10 @@ class Net(nn.Module):
     def __init__(self, width=17):
         super().__init__()
         self.embed, self.hidden, self.head = nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3)
-        self.norm = nn.LayerNorm(width)
+        self.norm, self.frozen = nn.LayerNorm(width), nn.LayerNorm(width).requires_grad_(False)
 
     def forward(self, x, with_head=True):
-        y = self.norm(self.hidden(self.embed(x).tanh()).tanh())
+        y = self.norm(self.frozen(self.hidden(self.embed(x).tanh())).tanh())
         return self.head(y) if with_head else y
 
     def predict(self, x):
@@ -50,9 +50,14 @@ def make(mesh=HSDP, before=None, width=17, shard=fully_shard, **options):
     model = Net(width)
     if before:
         before(model)
-    for module in (model.embed, model.hidden, model.head, model):
+    for module in (model.embed, model.hidden, model.frozen, model.head, model):
         shard(module, mesh=mesh, **options)
     return model
+
+
+def freeze_root(model):
+    """Leave the outermost unit without a trained parameter, as LoRA does."""
+    model.norm.requires_grad_(False)
 
 
 def batch(step, rank=RANK):
@@ -414,7 +419,7 @@ CASES = {
     "flat_with_teacher": lambda: [make(None, width=512), train(make(None, width=512), steps=range(1))][1],
     "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
     "flat_named_dimensions": lambda: named_dimensions(None),
-    "until_switch": lambda: until_switch(make(width=512)),
+    "until_switch": lambda: until_switch(make(before=freeze_root, width=512)),
     "flat_until_switch": lambda: until_switch(make(None, width=512)),
     "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
     "unfinished": unfinished,
