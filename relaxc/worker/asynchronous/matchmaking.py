@@ -14,13 +14,14 @@ Any ready peer (`ready_pairs`). Each worker has a key `pair/EXCHANGE/RANK` with 
     busy:K          its round K waits, but it is about to claim a peer itself, so nobody may claim it
     met:R:J:N       its round was claimed by round J of rank R. It is match N of the two.
 
-Of two waiting neighbours, the higher rank claims the lower one, with two atomic compare-and-set operations. For
-example, rank 0 has `wait:7` and rank 1 has `wait:4`. Rank 1 changes its own key to `busy:4`, and then the key of rank 0
-to `met:1:4:0`. Both ranks then set their keys to `idle`, and exchange their rounds 7 and 4.
+Of two waiting neighbours, the one in the later round claims the other one, with two atomic compare-and-set operations.
+In a tie, the higher rank claims. For example, rank 0 has `wait:4` and rank 1 has `wait:7`. Rank 1 changes its own key
+to `busy:7`, and then the key of rank 0 to `met:1:7:0`. Both ranks then set their keys to `idle`, and exchange.
+So the worker with more pairings pays for the claim. A worker near the store still pairs more often, as it polls faster.
 
-A poll reads only a few random neighbours, so its cost doesn't grow with the workers. Matching is fair: high ranks
-mostly claim, and low ranks are mostly claimed. If only two workers wait, a random sample rarely has the other one. So
-each further poll first tries the rank in the key `waiter/EXCHANGE`, which the waiting workers take turns to write.
+A poll reads only a few random neighbours, so its cost doesn't grow with the workers. If only two workers wait, a random
+sample rarely has the other one. So each further poll first tries the rank in the key `waiter/EXCHANGE`, which the
+waiting workers take turns to write.
 """
 
 from __future__ import annotations
@@ -50,8 +51,6 @@ POLL_BACKOFF = 1.25
 """The backoff factor of the polling interval. Polling adds at most about 25 % to the wait for a match."""
 URGENT_POLL_INTERVAL = 0.005
 """Seconds between two polls while training waits for the result."""
-YIELD_FOR = MAX_POLL_INTERVAL
-"""Seconds for which a new request lets waiting peers of higher rank claim it, before it claims one of lower rank."""
 SAMPLED_CANDIDATES = 4
 """A request for any ready peer draws at most this many random candidates in one poll."""
 IDLE = "idle"
@@ -90,7 +89,6 @@ class Matchmaker:
         self._rank = detector.rank
         self._callbacks: list[Callable[[], bool]] = []
         self._requests: dict[str, MatchRequest] = {}
-        self._requested_at: dict[str, float] = {}
         self._match_counts: Counter[tuple[str, int]] = Counter()
         """By exchange and rank, how often the two were matched."""
         self._published_rounds: dict[str, int] = {}
@@ -115,7 +113,6 @@ class Matchmaker:
 
     def request(self, request: MatchRequest) -> None:
         """Request a match. Returns at once."""
-        self._requested_at[request.exchange] = time.monotonic()
         self._requests[request.exchange] = request
         self._wake()
 
@@ -304,10 +301,13 @@ class Matchmaker:
         return [int(waiter), *sample] if int(waiter) in set(candidates) - set(sample) else sample
 
     def _claim(self, request: MatchRequest, own_key: str, waiting: str, candidates: list[int]) -> Match | None:
-        """Claim a waiting candidate of lower rank. Returns None if there is none, or if another worker was faster."""
-        values = ((r, self._read(self._pair_key(request, r))) for r in candidates if r < self._rank)
-        rank, value = next(((r, value) for r, value in values if value.startswith("wait:")), (None, ""))
-        if rank is None or self._yields_to_higher_rank(request, [r for r in candidates if r > self._rank]):
+        """Claim a waiting candidate that is behind. Returns None if there is none, or if another worker was faster."""
+        for rank in candidates:
+            value = self._read(self._pair_key(request, rank))
+            state, _, round = value.partition(":")
+            if state == "wait" and (int(round), rank) < (request.round, self._rank):
+                break
+        else:
             return None
         if not self._compare_and_set(own_key, waiting, f"busy:{request.round}"):
             return None
@@ -317,12 +317,7 @@ class Matchmaker:
             return None
         self._publish(own_key, IDLE)
         self._match_counts[request.exchange, rank] = tag + 1
-        return Match(((rank, int(value.removeprefix("wait:"))),), tag)
-
-    def _yields_to_higher_rank(self, request: MatchRequest, higher: list[int]) -> bool:
-        """Whether to let a waiting peer of higher rank claim this worker. Otherwise that peer could wait forever."""
-        is_new = time.monotonic() - self._requested_at[request.exchange] < YIELD_FOR
-        return is_new and any(self._read(self._pair_key(request, r)).startswith("wait:") for r in higher)
+        return Match(((rank, int(round)),), tag)
 
     @staticmethod
     def _pair_key(request: MatchRequest, rank: int) -> str:

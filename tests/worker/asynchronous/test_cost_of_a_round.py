@@ -6,10 +6,8 @@ import random
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
 import torch.distributed as dist
 
-from relaxc.worker.asynchronous import matchmaking
 from relaxc.worker.asynchronous.matchmaking import Matchmaker, MatchRequest
 
 ROUND_TRIPS = {"set": 0, "append": 0, "check": 1, "compare_set": 1, "delete_key": 1, "get": 2}
@@ -68,9 +66,14 @@ def burst(workers: int, times: int = 10) -> tuple[float, int]:
     return store.round_trips / (times * workers), most_polls
 
 
-@pytest.fixture(autouse=True)
-def without_a_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(matchmaking, "YIELD_FOR", 0)
+def test_a_worker_is_not_starved_by_two_neighbours_that_poll_more_often() -> None:
+    """On the chain 0 - 1 - 2, rank 0 polls three times as often as rank 2."""
+    makers, matches = matchmakers(3, CountingStore()), [[], [], []]
+    for rank in [2, 0, 0, 1, 0, 1] * 100:
+        neighbours = (0, 2) if rank == 1 else (1,)
+        makers[rank].request(MatchRequest("weights", len(matches[rank]), matches[rank].append, candidates=neighbours))
+        makers[rank]._poll()
+    assert len(matches[2]) >= len(matches[0]) / 4 > 0
 
 
 def test_a_pairing_of_64_workers_costs_as_much_as_one_of_8_and_favours_no_rank() -> None:
