@@ -38,8 +38,8 @@ class BucketAdapter(Adapter):
         self.fills_unused = False
         """Whether the hook itself writes the means to `.grad`. If DDP's reducer has a group of one process (models.py),
         DDP skips each parameter that this process has not used, although another process may have used it."""
-        self.on_joined: Callable[[], None] = lambda: None
-        """Called before each exchange that a process without a batch makes within join()."""
+        self.before_exchange: Callable[[Any], None] = lambda _wrapper: None
+        """Called with the wrapper before each exchange, also within join(). It may assign another `worker`."""
         self._wrapper: Any = None if wrapper is None else weakref.proxy(wrapper)
         self._missing_parameters = 0
         """The number of parameters that the current exchange still lacks. A bucket's own `index()` and `is_last()`
@@ -74,8 +74,7 @@ class BucketAdapter(Adapter):
         if self._missing_parameters and self.worker is not None:
             message = "an exception ended the last backward pass after a plan had taken some of its gradients"
             raise ExchangeError("RX0612", message, "restart the run from a checkpoint")
-        if current_pass() == NO_PASS:
-            self.on_joined()
+        self.before_exchange(self._wrapper)
         self.begin_exchange()
         self._missing_parameters = len(self.parameters)
         self._factor = self._factor_of_join(device)
@@ -133,6 +132,16 @@ class DdpHook(BucketAdapter):
         super().__init__([p for p in all_parameters(wrapper.module) if p.requires_grad], group, wrapper)
         # The garbage collector can't see references in DDP's reducer, so a strong reference could leak the model.
         dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook.run)  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def broadcast_buffers_early(self) -> None:
+        """Broadcast the buffers now, if DDP would do so at the start of the next forward pass.
+
+        If rank 0 has evaluated alone, it waits in this broadcast, and can't join a collective call that comes earlier.
+        """
+        wrapper = self._wrapper
+        if wrapper._check_sync_bufs_pre_fwd() and not wrapper._join_config.enable:  # noqa: SLF001
+            wrapper._sync_buffers()  # noqa: SLF001
+            wrapper.require_forward_param_sync = False
 
     def no_sync(self) -> AbstractContextManager[None]:
         return self._wrapper.no_sync()  # type: ignore[no-any-return]

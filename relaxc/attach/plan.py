@@ -18,6 +18,7 @@ from relaxc.attach.start import log_attach, start_worker
 from relaxc.build.plan_directory import MANIFEST, read_plan
 from relaxc.build.runtime_library import carried_runtime
 from relaxc.elastic.membership import Membership
+from relaxc.errors import ExchangeError
 from relaxc.plan.manifest import Manifest, decode
 from relaxc.worker.setup.argument_checks import training_objects
 from relaxc.worker.state.in_optimizer import note_loads
@@ -117,9 +118,12 @@ class Plan:
             ...     loss_fn(model(x), y).backward()
             ...     optimizer.step()
         """
+        training = training_objects(model, optimizer, scaler, state)
+        if not training.optimizers:
+            raise ExchangeError("RX0607", "attach got no optimizer", "pass one, or a list of them")
         worker = start_worker(
             self,
-            training_objects(model, optimizer, scaler, state),
+            training,
             group=group,
             membership=membership,
             sample=sample,

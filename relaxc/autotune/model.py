@@ -70,7 +70,7 @@ class AutotunedModel:
         self._check: CheckedWorker | None = None
 
     def suits_named_spec(self) -> bool:
-        """Whether a named spec could attach. Unlike an autotuned plan, it may need to find the script's optimizer."""
+        """Whether a named spec could attach. Unlike an autotuned plan, it registers hooks on the model."""
         return True
 
     def suits_local_steps(self) -> bool:

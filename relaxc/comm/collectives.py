@@ -135,16 +135,17 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
                 tensor.detach().copy_(aligned.view(tensor.dtype).reshape(tensor.shape))
 
 
-def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
+def broadcast_model(model: nn.Module, groups: ProcessGroups, keeps_buffers: bool = False) -> None:
     """Replace all parameters and buffers by their values on rank 0. Only tensors that differ are sent. Collective."""
-    tensors = tensors_of(model)
+    tensors = tensors_of(model, keeps_buffers)
     sums = torch.stack(groups.gather_tensors(checksums(tensors)))
     broadcast(list(compress(tensors, (sums != sums[0]).any(0).tolist())), 0, groups)
 
 
-def tensors_of(model: nn.Module) -> list[torch.Tensor]:
+def tensors_of(model: nn.Module, without_buffers: bool) -> list[torch.Tensor]:
     """Return the plain tensors that hold all parameters, or this rank's parts of them, and all buffers."""
-    return [part for tensor in (*all_parameters(model), *model.buffers()) for part in plain_parts(tensor)]
+    buffers = () if without_buffers else model.buffers()
+    return [part for tensor in (*all_parameters(model), *buffers) for part in plain_parts(tensor)]
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -165,7 +165,7 @@ class _DdpModel(WatchedModel):
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def suits_named_spec(self) -> bool:
-        return bool(find_optimizers(self.parameters.tensors)) and allows_named_spec(self._wrapper)
+        return allows_named_spec(self._wrapper)
 
     def suits_local_steps(self) -> bool:
         return allows_local_steps(self._wrapper) and has_plain_steps(self.parameters.tensors)

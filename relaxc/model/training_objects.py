@@ -42,6 +42,13 @@ class TrainingObjects:
     """In elastic training, the objects that are the same on all workers, such as a learning-rate scheduler."""
     trained: Sequence[nn.Parameter] | None = None
     """The parameters that the plan serves. None stands for all parameters that require gradients."""
+    keeps_buffers: bool = False
+    """Whether the attach leaves the model's buffers alone, instead of giving them the values of rank 0."""
+
+    @property
+    def has_model(self) -> bool:
+        """Whether the plan is attached to a model, and doesn't only average given tensors."""
+        return bool(self.optimizers or self.trained)
 
     @property
     def has_loss_scale(self) -> bool:

@@ -105,7 +105,7 @@ def _take_progress(worker: BaseWorker, saved: Progress | None) -> None:
 def _needs_roles(worker: BaseWorker, layout: Layout) -> bool:
     """Whether the plan has only guessed the roles, and would treat a parameter differently with the saved roles."""
     manifest = worker.checked.compiled
-    if not worker.training.optimizers or with_saved_roles(manifest.trace, layout) is manifest.trace:
+    if not worker.training.has_model or with_saved_roles(manifest.trace, layout) is manifest.trace:
         return False
     return first_with_other_roles(layout, manifest, worker.checked.parameters.parameters) is not None
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from relaxc.base.log import warn_once
-from relaxc.comm.collectives import average, average_over_hosts, broadcast, checksums
+from relaxc.comm.collectives import average, average_over_hosts, broadcast, checksum, checksums
 from relaxc.comm.process_groups import ProcessGroups
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import plain_parts
@@ -25,8 +25,8 @@ Tensors = Mapping[str, torch.Tensor]
 class ReplicaAverage:
     """Computes the average of the replicas, and puts it into the model for the duration of a block.
 
-    All copies are in CPU memory. Only persistent buffers count, since the others are caches. The buffers are equal on
-    all workers at attach, so they can differ later only if a worker has changed them.
+    All copies are in CPU memory. Only persistent buffers count, since the others are caches. If the buffers are equal
+    on all workers at attach, they can differ later only if a worker has changed them.
     """
 
     def __init__(self, model: nn.Module, scheduled: ScheduledPlan, host: HostConnection | None) -> None:
@@ -51,9 +51,10 @@ class ReplicaAverage:
         """Take over the record of the buffers from an earlier connection of the same workers."""
         self._equal_values, self._equal_tensors = earlier._equal_values, earlier._equal_tensors
 
-    def expect_different_buffers(self) -> None:
-        """Record that the buffers differ between the workers. All workers must call it."""
-        self._equal_tensors.clear()
+    def compare_buffers(self, groups: ProcessGroups) -> None:
+        """Find out whether the buffers differ, after an attach in which each worker has kept its own. Collective."""
+        if self._places and len(set(groups.gather(int(checksum([self._equal_values]))))) > 1:
+            self._equal_tensors.clear()
 
     def collective_call(self) -> str | None:
         """Return the name of the call for log lines about long waits, or None if the replicas are known to be equal.

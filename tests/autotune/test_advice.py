@@ -23,7 +23,7 @@ import relaxc
 BOTH = ["four_bits", "late"]
 NAMED = {
     "plain": BOTH,
-    "no optimizer": [],
+    "no optimizer": ["four_bits"],
     "accumulation": BOTH,
     "two optimizers": BOTH,
     "scaler": BOTH,

@@ -59,7 +59,7 @@ class CheckRunner:
     def end_iteration(self) -> None:
         self._iterations += 1
         self.resumed.expected = {}  # after a step, the checkpoint's checksums no longer apply
-        if self._iterations == 1 and self.steps:
+        if self._iterations == 1 and self._checked.training.has_model:
             self._warn_of_guessed_roles()
         if self._iterations == WATCHED_ITERATIONS:
             self._first = {}

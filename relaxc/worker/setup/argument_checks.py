@@ -79,7 +79,7 @@ def training_objects(model: Any, optimizer: Any, scaler: Any = None, state: Sequ
     if trains_torchscript(model):
         message = "the model trains a module of TorchScript, which can't have the hooks of a named spec"
         raise ExchangeError("RX0607", message, "leave out torch.jit, or train without a spec")
-    if not optimizers or not all(isinstance(o, torch.optim.Optimizer) for o in optimizers):
+    if not all(isinstance(o, torch.optim.Optimizer) for o in optimizers):
         raise ExchangeError("RX0607", "the optimizer is not a torch.optim.Optimizer", "pass one, or a list of them")
     optimizers = tuple(map(_unwrapped, optimizers))
     if scaler is not None and not all(hasattr(scaler, name) for name in ("get_scale", "is_enabled", "step", "update")):

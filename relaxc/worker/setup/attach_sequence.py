@@ -155,7 +155,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     rank, workers = (hosts.index, hosts.count) if unsupported is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
-    is_named = bool(checked.training.optimizers)  # The user can't change an autotuned plan.
+    is_named = checked.training.has_model  # The user can't change an autotuned plan.
     warnings = (
         *(selector_warnings(manifest, parameters.parameters) if is_named else ()),
         *mixing_warnings(manifest, workers),
@@ -180,7 +180,7 @@ def connect(
     if not models_are_equal:
         try:
             with during_attach(groups.rank, CollectiveError):
-                broadcast_model(checked.training.model, groups)
+                broadcast_model(checked.training.model, groups, checked.training.keeps_buffers)
         except Exception:
             groups.abort()  # The other workers wait in a broadcast, in which they can't receive a report.
             raise

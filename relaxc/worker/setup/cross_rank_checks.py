@@ -69,7 +69,7 @@ def compare_workers(
         signature |= optimizer_signature(scheduled.manifest, checked.parameters, checked.training.optimizers)
     is_follower = scheduled.worker_hosts is not None and groups.rank not in scheduled.worker_hosts.leaders
     messages = MessageHashes({}, {}) if is_follower else hash_messages(scheduled.schedule)
-    values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
+    values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model, checked.training.keeps_buffers)))
     answer = {"signature": hash_of(signature), "balance": messages.balance, "values": values}
     answer["latency"] = groups.latency
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
@@ -154,7 +154,10 @@ def model_signature(checked: CheckedModel, check_every: int) -> dict[str, Any]:
             for p, t in zip(parameters.parameters, parameters.local, strict=True)
         ],
         "frozen parameter": [f"{name} {t.dtype}{list(t.shape)}" for name, t in parameters.frozen],
-        "buffer": [f"{name} {b.dtype}{list(b.shape)}" for name, b in training.model.named_buffers()],
+        "buffer": [
+            name if training.keeps_buffers else f"{name} {b.dtype}{list(b.shape)}"
+            for name, b in training.model.named_buffers()
+        ],
     }
 
 

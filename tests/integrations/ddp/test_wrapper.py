@@ -326,8 +326,6 @@ def uneven(rank: int, workers: int, joinable: bool, batches: tuple[int, int]) ->
     weights = []
     for model in (TorchDDP(loops.mlp()), wrap(loops.mlp(), "allreduce")):
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        if isinstance(model, relaxc.DistributedDataParallel) and 0 in batches:
-            model.attach()  # A worker without any batch runs no forward pass, which would attach the plan.
         with Join([model]) if joinable else model.join():
             for t in range(batches[rank]):
                 loops.step(model, optimizer, rank, t)
@@ -409,7 +407,7 @@ def refusals(_rank: int, _workers: int) -> None:
     assert "0.bias" in loops.refused("RX0457", lambda: wrap(ignoring, "allreduce"))
     TorchDDP._set_params_and_buffers_to_ignore_for_model(outermost := nn.Linear(2, 2), [".bias"])
     assert "bias" in loops.refused("RX0457", lambda: wrap(outermost, "allreduce"))
-    model = wrap(loops.mlp(), "allreduce")
+    model = wrap(loops.mlp(), LOCAL)
     loops.refused("RX0458", lambda: model.relaxed)
     loops.refused("RX0475", lambda: wrap(loops.mlp(), "allreduce")._register_fused_optim(torch.optim.SGD, 0.1))
     scripted = wrap(nn.Sequential(torch.jit.script(nn.Linear(2, 2))), "allreduce")
