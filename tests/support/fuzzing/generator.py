@@ -69,6 +69,8 @@ def with_defined_result(loop: Loop, spec: str) -> Loop:
         loop = replace(loop, hosts=False)
     if re.search(r"fp16|: f16 = x\n", spec) or any(dtype == "f16" for _, dtype in loop.parameters):
         loop = replace(loop, scaler=False)
+    if re.search(r"exp\(|log\(|\^ 0.5", spec):  # In f64, their last bit depends on the math library.
+        loop = replace(loop, parameters=tuple((shape, dtype.replace("f64", "f32")) for shape, dtype in loop.parameters))
     if loop.ddp or loop.processes_per_worker > 1:  # Zeros may then replace a missing gradient.
         loop = replace(loop, unused=False)
     return loop

@@ -32,8 +32,8 @@ def smaller_cases(case: Case) -> list[Case]:
 
 
 def _without_lines(lines: list[str]) -> Iterator[list[str]]:
-    """Yield the lines without a statement, a block, the braces of a block, or a selector."""
-    for number, line in reversed(list(enumerate(lines))):
+    """Yield the lines without a statement, a block, the braces of a block, or a selector. Outer lines go first."""
+    for number, line in sorted(enumerate(lines), key=lambda each: (each[1].startswith(" "), -each[0])):
         closing = " " * (len(line) - len(line.lstrip())) + "}"
         if line.endswith("{") and closing in lines[number:]:
             end = lines.index(closing, number)
