@@ -78,7 +78,6 @@ class Training:
 
 
 def use_gpu() -> torch.device:
-    os.environ["RELAXC_TRACE_SECONDS"] = "0"  # the layers are registered in the order of their use
     os.environ["LOCAL_RANK"] = str(dist.get_rank())  # the hosts share the mock GPUs
     return gpu.use_nccl("cpu:gloo,cuda:nccl", os.environ["MASTER_ADDR"])
 

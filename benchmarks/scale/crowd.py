@@ -51,11 +51,10 @@ def preload() -> None:
 
 @contextmanager
 def crowded() -> Iterator[None]:
-    """Prepare this process for forking many ranks. They skip tracing, whose cost is independent of their number."""
+    """Prepare this process for forking many ranks."""
     preload()
     prctl = ctypes.CDLL(None).prctl
     with ExitStack() as stack:
-        stack.enter_context(patch.dict(os.environ, RELAXC_TRACE_SECONDS="0"))
         for name, seconds in SLOWER_POLLS.items():
             stack.enter_context(patch(name, seconds))
         prctl(SET_TIMER_SLACK, ctypes.c_ulong(TIMER_SLACK_NS), 0, 0, 0)

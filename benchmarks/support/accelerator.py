@@ -13,8 +13,6 @@ from torch import Tensor, nn
 FORWARD_FRACTION = 1 / 3
 QUEUE_SECONDS = 0.002
 """The CPU may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
-DUMMY_ELEMENTS = 10**11
-CAN_TRACE = hasattr(torch.library, "custom_op")
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
 
@@ -35,8 +33,7 @@ class Accelerator:
 class Layer(nn.Module):
     """Parameters that are read together. `fraction` is the part of each pass that they take.
 
-    The gradients are fixed random numbers. For torch.export the layer is one operator. A trace estimates the time of an
-    operator from the bytes of its inputs, so the operator gets a dummy input whose size is proportional to `fraction`.
+    The gradients are fixed random numbers.
     """
 
     def __init__(self, shapes: Iterable[Sequence[int]], fraction: float, accelerator: Accelerator) -> None:
@@ -44,13 +41,9 @@ class Layer(nn.Module):
         for number, shape in enumerate(shapes):
             self.register_parameter(f"weight{number or ''}", nn.Parameter(torch.randn(shape)))
         self.gradients = [torch.randn_like(weight) for weight in self.parameters()]
-        self.fraction, self.accelerator, self.number = fraction, accelerator, len(_LAYERS)
-        _LAYERS.append(self)
+        self.fraction, self.accelerator = fraction, accelerator
 
     def forward(self, loss: Tensor) -> Tensor:
-        if CAN_TRACE and torch.compiler.is_compiling():
-            dummy = loss.detach().expand(int(self.fraction * DUMMY_ELEMENTS))
-            return _operator(loss, list(self.parameters()), self.number, dummy)
         return _Passes.apply(self, loss, *self._parameters.values())
 
 
@@ -63,43 +56,19 @@ class Conv1D(Layer):
 
 
 class _Passes(torch.autograd.Function):
-    """The passes of a layer in training. The operator takes so much processor time that it would limit short steps."""
+    """The forward and the backward pass of a layer."""
 
     @staticmethod
     def forward(ctx: Any, layer: Layer, loss: Tensor, *_weights: Tensor) -> Tensor:
-        ctx.number = layer.number
+        ctx.layer = layer
         layer.accelerator.compute(layer.fraction * FORWARD_FRACTION)
         return loss.clone()
 
     @staticmethod
     def backward(ctx: Any, of_loss: Tensor) -> tuple[Any, ...]:
-        return None, of_loss, *_backward(ctx, of_loss)[1]
-
-
-_LAYERS: list[Layer] = []
-"""An operator takes only tensors and numbers, so it finds its layer here."""
-
-
-def _forward(loss: Tensor, weights: list[Tensor], number: int, dummy: Tensor) -> Tensor:
-    layer = _LAYERS[number]
-    layer.accelerator.compute(layer.fraction * FORWARD_FRACTION)
-    return loss.clone()
-
-
-def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, None]:
-    layer = _LAYERS[ctx.number]
-    layer.accelerator.compute(layer.fraction * (1 - FORWARD_FRACTION))
-    return of_loss, [gradient.detach() for gradient in layer.gradients], None, None
-
-
-def _save_number(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
-    ctx.number = inputs[2]
-
-
-if CAN_TRACE:
-    _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
-    _operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
-    _operator.register_autograd(_backward, setup_context=_save_number)
+        layer = ctx.layer
+        layer.accelerator.compute(layer.fraction * (1 - FORWARD_FRACTION))
+        return None, of_loss, *(gradient.detach() for gradient in layer.gradients)
 
 
 class Accelerated(nn.Module):

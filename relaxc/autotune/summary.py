@@ -125,7 +125,7 @@ class RunSummary:
     def count_bytes_of(self, workers: Iterable[Worker]) -> None:
         """Take the further bytes of the present period from the counters of `workers`."""
         self._workers = weakref.WeakSet(workers)
-        self._earlier_bytes.update((worker.metrics, _sent_bytes(worker)) for worker in self._workers)
+        self._earlier_bytes.update((worker.metrics, worker.metrics.link_bytes()) for worker in self._workers)
 
     def explain(self, reason: str) -> None:
         """Say why the run has taken or keeps its current plan."""
@@ -157,7 +157,7 @@ class RunSummary:
         if not (self._workers and (period := self._periods[-1]).steps):
             return
         for worker in self._workers:
-            sent = _sent_bytes(worker)
+            sent = worker.metrics.link_bytes()
             period.counted_bytes += sent - self._earlier_bytes.get(worker.metrics, sent)
             self._earlier_bytes[worker.metrics] = sent
         period.bytes_per_step = period.shards * period.counted_bytes / period.steps
@@ -222,12 +222,6 @@ def _joined(records: Sequence[RunRecord]) -> RunRecord:
         saved_seconds=sum(saved) if len(saved) == len(records) else None,
         unfinished_build=next(filter(None, (record.unfinished_build for record in records)), None),
     )
-
-
-def _sent_bytes(worker: Worker) -> float:
-    """Return the bytes that this host has sent for the worker's shard. On one host, only this process counts."""
-    stats = worker.metrics.stats()
-    return stats.get("host_bytes", stats["bytes_sent"])
 
 
 def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:

@@ -44,6 +44,7 @@ def compile(
         spec_commands.plan_name(source),
         model=None if model is None else load_model(model),
         sample=_sample(sample),
+        exports=True,
         targets=targets,
         warn=spec_commands.show,
     )

@@ -62,7 +62,7 @@ def read_model(model: str, sample: str | None) -> tuple[Sequence[Parameter], Mod
     if sample is None:
         trace = ModelTrace(failure="there is no --sample")
     else:
-        trace = trace_in_training_mode(module, parse_sample(sample))
+        trace = trace_in_training_mode(module, parse_sample(sample), exports=True)
     return read_parameters(module, needs_data=False, trace=trace).parameters, trace
 
 

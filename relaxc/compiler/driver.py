@@ -59,8 +59,7 @@ class Compilation(NamedTuple):
         if self.trace.failure:
             yield "relaxc.DistributedDataParallel will trace the model again, with its first batch"
             return
-        with_gradient = {name for name, use in self.trace.weights.items() if use.ready is not None}
-        without = [p.name for p in self.parameters or () if p.name not in with_gradient]
+        without = [p.name for p in self.parameters or () if p.name not in self.trace.weights]
         if without:
             more = f" and {len(without) - LISTED} more" if len(without) > LISTED else ""
             yield f"without a gradient: {', '.join(without[:LISTED])}{more}"
@@ -73,13 +72,14 @@ def compile_plan(
     *,
     model: nn.Module | None = None,
     sample: Any = None,
+    exports: bool = False,
     targets: Targets | None = None,
     warn: Callable[[Sequence[Diagnostic]], None] | None = None,
 ) -> Compilation:
     """Check a spec, trace the model if there is a sample, and build the plan.
 
     `relaxc.compile` and the command `relaxc compile` both call this function, and describe its arguments and errors.
-    `warn` gets the warnings about the spec.
+    `warn` gets the warnings about the spec. With `exports`, torch.export traces the model.
     """
     checked = pipeline.to_checked(pipeline.to_spec(source, settings))
     if counts := pipeline.counts_of(checked.spec):
@@ -91,7 +91,7 @@ def compile_plan(
         from relaxc.model.parameters import read_parameters
         from relaxc.model.trace.sample import trace_in_training_mode
 
-        trace = None if sample is None else trace_in_training_mode(model, sample)
+        trace = None if sample is None else trace_in_training_mode(model, sample, exports)
         parameters = read_parameters(model, needs_data=False, trace=trace).parameters
     elif sample is not None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")

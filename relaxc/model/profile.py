@@ -27,8 +27,6 @@ class ParameterTimes:
     """When the gradient is final, in seconds after backward begins."""
     needed: float | None
     """When the weight is first read, in seconds after forward begins."""
-    module: str = ""
-    """The dotted name of the module that reads the weight first."""
     roles: tuple[str, ...] = ()
 
 
@@ -58,7 +56,7 @@ def trace_of(profile: Profile) -> ModelTrace:
     for p in profile.parameters:
         if p.needed is not None:
             ready = None if p.ready is None else round(p.ready / backward, DIGITS)
-            weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS), p.module)
+            weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS))
     roles = {p.name: p.roles for p in profile.parameters if p.name in weights}
     return ModelTrace(weights, roles=roles)
 
@@ -119,4 +117,4 @@ def _times_of(parameter: Parameter, use: WeightUse | None, forward: float, backw
     if use is None:
         return unread
     ready = None if use.ready is None else use.ready * backward
-    return replace(unread, ready=ready, needed=use.needed * forward, module=use.module)
+    return replace(unread, ready=ready, needed=use.needed * forward)

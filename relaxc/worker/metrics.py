@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from relaxc.base.log import logger
 from relaxc.model.parameters import is_first_process
@@ -38,6 +39,19 @@ class RunMetrics:
         self._earlier: dict[str, float | int] = {}
         """The counters of the connections that have ended."""
         self._intervals = Intervals(self.stats())
+        self._setup_bytes = 0.0
+
+    def link_bytes(self) -> float:
+        """Return the bytes that this host has sent outside of `setting_up`. On one host, only this process counts."""
+        stats = self.stats()
+        return stats.get("host_bytes", stats["bytes_sent"]) - self._setup_bytes
+
+    @contextmanager
+    def setting_up(self) -> Iterator[None]:
+        """Leave the bytes of this block out of `link_bytes`, since they belong to no step."""
+        before = self.link_bytes()
+        yield
+        self._setup_bytes += self.link_bytes() - before
 
     def continue_with(self, plan: ConnectedPlan, keeps_state: bool) -> None:
         """Save the totals so far, and go on with the connection of `plan`, whose counters begin at 0.

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from itertools import chain
 from typing import Any
-from unittest.mock import patch
 
 import loops
 import pytest
@@ -16,16 +14,16 @@ from ordinary_models import HeadFirst, X
 from pool import Pool
 from same_members import same_members
 from torch import nn
-from waiting import HANG
+from trace_orders import without_trace
 
 import relaxc
-from relaxc.model.trace.tracer import LIMIT
 
 BY_OUTPUT = "relax gradients for output\nrelax gradients"
 FORWARDS = {
     "plain": lambda m, h: m.head(h),
-    "early return": lambda m, h: h.sum() * 0 if h.isnan().any() else m.head(h),
-    "no trace": lambda m, h: os._exit(1) if torch.compiler.is_compiling() else m.head(h),
+    "guard": lambda m, h: h.sum() * 0 if h.isnan().any() else m.head(h),
+    "hidden state": lambda m, h: torch.cat([m.head(h), h], 1),
+    "no trace": lambda m, h: m.head(h),
     "unknown head": lambda m, h: torch.cdist(h, m.head.weight) + m.head.bias,
 }
 
@@ -42,7 +40,7 @@ def guesses(rank: int, workers: int, way: str, forward: str, spec: str = BY_OUTP
     """Attach the spec to a model whose head is registered first, and return the warnings about guesses."""
     model: Any = HeadFirst(FORWARDS[forward])
     optimizer, plan = loops.sgd(model), loops.plan(spec)
-    with patch.dict(os.environ, {LIMIT: str(int(HANG))}), warned() as lines, ExitStack() as stack:
+    with without_trace(forward == "no trace"), warned() as lines, ExitStack() as stack:
         options: dict[str, Any] = {"sample": X} if "sample" in way else {}
         if "elastic" in way:
             options["membership"] = stack.enter_context(same_members(workers))
@@ -64,22 +62,22 @@ def guesses(rank: int, workers: int, way: str, forward: str, spec: str = BY_OUTP
         ("attach", "plain", "the model was not traced with a sample"),
         ("Exchange", "plain", "the model was not traced with a sample"),
         ("elastic attach", "plain", "the model was not traced with a sample"),
-        ("attach with a sample", "no trace", "the process of the trace has failed"),
-        ("wrapper", "no trace", "the process of the trace has failed"),
-        ("wrapper", "unknown head", "the FX graph doesn't show how the model uses some matrices"),
+        ("attach with a sample", "no trace", "the graph of the forward pass can't be read"),
+        ("wrapper", "no trace", "the graph of the forward pass can't be read"),
+        ("wrapper", "unknown head", "the FX graph doesn't show how the model uses some parameters"),
     ],
 )
 def test_a_guess_by_the_order_of_the_modules_is_named(pool: Pool, way: str, forward: str, reason: str) -> None:
     (warning,) = chain(*pool.run(guesses, 2, way, forward))
-    chosen, example = ("no parameter", "head") if forward == "unknown head" else ("body.weight", "body")
+    chosen, example = ("head.weight", "head") if forward == "unknown head" else ("body.weight", "body")
     assert f"the role `output`, which relaxc had to guess, since {reason}" in warning
     assert f"gives this role to {chosen}. " in warning and warning.endswith(f'such as `"{example}.weight"`')
 
 
 @pytest.mark.parametrize("way", ["attach with a sample", "wrapper", "elastic wrapper", "compiled Exchange"])
-def test_a_role_that_depends_on_an_invented_answer_is_named(pool: Pool, way: str) -> None:
-    (warning,) = chain(*pool.run(guesses, 2, way, "early return"))
-    assert "depends on the values of tensors" in warning
+def test_a_role_that_the_graph_leaves_open_is_named(pool: Pool, way: str) -> None:
+    (warning,) = chain(*pool.run(guesses, 2, way, "hidden state"))
+    assert "the FX graph doesn't show" in warning
     assert "gives this role to head.weight, but not to body.weight. " in warning
 
 
@@ -87,10 +85,11 @@ def test_a_role_that_depends_on_an_invented_answer_is_named(pool: Pool, way: str
     ("way", "forward", "spec"),
     [
         ("wrapper", "plain", BY_OUTPUT),
+        ("wrapper", "guard", BY_OUTPUT),
         ("attach", "plain", BY_OUTPUT.replace("output", '"head.weight"')),
         ("attach", "plain", BY_OUTPUT.replace("output", "output and rows >= 256")),
         ("attach", "plain", BY_OUTPUT.replace("output", "embedding or bias")),
-        ("wrapper", "early return", f'relax gradients for "body.*"\n{BY_OUTPUT}'),
+        ("wrapper", "hidden state", f'relax gradients for "body.*"\n{BY_OUTPUT}'),
     ],
 )
 def test_there_is_no_warning_if_no_guess_decides_a_statement(pool: Pool, way: str, forward: str, spec: str) -> None:

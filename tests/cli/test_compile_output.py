@@ -64,7 +64,7 @@ def test_a_wrong_sample_leaves_the_trace_to_the_first_batch(capsys: pytest.Captu
     Path("narrow_model.py").write_text("import torch\nmodel = lambda: torch.nn.Linear(8, 1)")
     assert status(["compile", "allreduce", "--model", "narrow_model:model", "--sample", "f32[4,9]", "-o", "plan"]) == 0
     out = capsys.readouterr().out
-    assert "torch.export has failed" in out and "will trace the model again" in out
+    assert "the forward pass has failed" in out and "will trace the model again" in out
     assert read_plan(Path("plan")).trace is None
 
 

@@ -263,7 +263,7 @@ def test_predict_takes_a_model_on_the_meta_device(
 
 
 @pytest.mark.parametrize(
-    ("sample", "reason"), [([], "there is no --sample"), (["--sample", "f32[8,9]"], "torch.export")]
+    ("sample", "reason"), [([], "there is no --sample"), (["--sample", "f32[8,9]"], "the forward pass has failed")]
 )
 def test_without_a_trace_explain_predicts_and_says_why(
     folder: Path, capsys: pytest.CaptureFixture[str], sample: list[str], reason: str

@@ -1,15 +1,20 @@
-"""A model on a GPU is traced in a forked process, which can't use the GPU."""
+"""A model on a GPU is traced, and its workers can connect again over NCCL."""
 
 from __future__ import annotations
 
 import gc
+from pathlib import Path
 
+import first_passes
 import gpu
 import pytest
 import torch
+from families import FAMILIES
 from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from trace_orders import by_need
+from zero_runs import run
 
 import relaxc
 from relaxc.model.trace.graph import Sample
@@ -36,7 +41,7 @@ def test_a_model_on_a_gpu_is_traced() -> None:
     allocated = torch.cuda.memory_allocated()
     with torch.autocast("cuda"):
         trace = trace_model(model, lambda: Sample((x,)))
-    assert [use.module for use in trace.weights.values()][::2] == ["first", "norm", "last"], trace.failure
+    assert by_need(trace) == ["first", "norm", "last"], trace.failure
     assert torch.cuda.memory_allocated() == allocated and (x + x).sum().item() == 24
 
 
@@ -74,3 +79,28 @@ def test_without_a_trace_the_workers_connect_again_over_nccl_with_the_same_bits(
         pytest.skip("NCCL needs a GPU for each worker")
     observed, traced = (pool.run(train_out_of_order, 2, is_traced) for is_traced in (False, True))
     assert observed == traced and observed[0][:2] == ([0], "nccl")
+
+
+def with_other_branches(rank: int, workers: int, family: str) -> None:
+    first_passes.with_other_branches(rank, workers, family, gpu.use_nccl())
+
+
+@pytest.mark.slow
+@pytest.mark.also_mock_nccl
+@pytest.mark.parametrize(
+    ("family", "workers"), [*((family, 2) for family in FAMILIES), ("compressed", 4), ("diloco", 4)]
+)
+def test_the_first_pass_changes_the_roles_over_nccl(pool: Pool, family: str, workers: int) -> None:
+    gpu.needs_devices(workers)
+    pool.run(with_other_branches, workers, family)
+
+
+@pytest.mark.slow
+def test_the_first_pass_changes_the_roles_under_fsdp2_and_zero(tmp_path: Path) -> None:
+    gpu.needs_devices(4)
+    (tmp_path / "roles.relax").write_text("relax gradients for output { compress = 8bit }\nrelax gradients")
+    cases = [f"{kind}_traced_without_modules" for kind in ("fsdp", "zero2", "zero3")]
+    results = run("--spec roles.relax --shards host", *cases, script="roles", folder=tmp_path)
+    for found in map(results.get, cases):
+        assert [name for name, statement in found["statements"].items() if "output" in statement] == ["a"]
+        assert found["log"].count("on 2 workers over NCCL") == 2, found["log"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -80,6 +79,6 @@ def as_patched(module: nn.Module) -> Callable[..., Any]:
 
 @contextmanager
 def failing_trace() -> Iterator[None]:
-    """Turn tracing on, since the pool turns it off, and fail if a model is traced."""
-    with patch.dict(os.environ, RELAXC_TRACE_SECONDS="60"), patch("os.fork", side_effect=AssertionError("a trace")):
+    """Fail if a model is traced."""
+    with patch("relaxc.model.trace.tracer.graph_of", side_effect=SystemExit("a trace")):
         yield

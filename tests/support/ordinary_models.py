@@ -41,7 +41,7 @@ def with_experts(route: Callable[[Any, torch.Tensor, torch.Tensor], torch.Tensor
     """Return a mixture of experts. `route` gets the experts, their input, and the number of each row's expert."""
 
     def forward(m: HeadFirst, hidden: torch.Tensor) -> dict[str, torch.Tensor]:
-        weights, choices = m.gate(hidden).softmax(1).max(1)
+        weights, choices = (m.gate(hidden) + 9 * torch.eye(3).repeat(2, 1)).softmax(1).max(1)  # No expert is idle.
         return {"loss": m.head(route(m.experts, hidden, choices) * weights[:, None]).square().mean()}
 
     return HeadFirst(forward, gate=nn.Linear(8, 3), experts=nn.ModuleList(nn.Linear(8, 8) for _ in range(3)))

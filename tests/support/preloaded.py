@@ -20,7 +20,6 @@ MODULES = (
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.optim",
-    "torch.export._trace",
 )
 
 for module in MODULES:

@@ -17,7 +17,7 @@ DEEPSPEED = ROOT / "build" / "deepspeed"
 IMPORTS = {
     "engines": "shims",
     "autotuned": "shims,simulated_link",
-    "roles": "shims,transformers.modeling_utils,torch.export._trace",
+    "roles": "shims,transformers.modeling_utils",
     "libraries": "shims,transformers.trainer,transformers.models.llama.modeling_llama,peft",
 }
 

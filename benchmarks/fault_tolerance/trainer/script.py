@@ -3,11 +3,11 @@
 As a program, it is a DDP script for torchrun that resumes from the folder in its first argument.
 """
 
-import os
 import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,13 +37,15 @@ class Recorder(TrainerCallback):
     def __init__(self, model: torch.nn.Module, seconds: Callable[[int], float]) -> None:
         """Emulate an accelerator that takes `seconds(step)` seconds for each micro-batch."""
         self._seconds, self._step, self._losses = seconds, 0, []
-        self._pid = os.getpid()
         model.register_forward_hook(self._after_forward)
 
     def _after_forward(self, model: torch.nn.Module, _inputs: object, output: Any) -> None:
-        if model.training and os.getpid() == self._pid:  # The trace of the model runs in another process.
-            self._losses.append(output.loss.item())
-            time.sleep(self._seconds(self._step))
+        if model.training:  # The extra pass before a join has no backward pass, and is no micro-batch.
+            output.loss.register_hook(partial(self._before_backward, output.loss.item()))
+
+    def _before_backward(self, loss: float, _gradient: torch.Tensor) -> None:
+        self._losses.append(loss)
+        time.sleep(self._seconds(self._step))
 
     def on_step_end(self, _arguments: object, state: Any, _control: object, **_objects: Any) -> None:
         record(step=state.global_step, losses=self._losses)

@@ -108,7 +108,7 @@ def _wrap(model: nn.Module, plan: relaxc.Plan | None, variant: Variant) -> nn.Mo
 def _time_steps(plan: relaxc.Plan | None, model: nn.Module, steps: int, variant: Variant) -> Row:
     optimizer = torch.optim.SGD(model.parameters(), 1e-6, fused=True)
     module = _wrap(model, plan, variant)
-    relaxed = plan and module.attach(optimizer)  # without a trace, since the layers are registered in order
+    relaxed = plan and module.attach(optimizer)
     ends, waits, averages = [], [], []
     for _ in range(WARM_UP + steps):
         module(torch.zeros(())).backward()

@@ -29,6 +29,11 @@ def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
     return module._parameters
 
 
+def own_buffers(module: nn.Module) -> dict[str, Any]:
+    """Return the dictionary in which the module keeps its buffers."""
+    return module._buffers
+
+
 def own_modules(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the dictionary in which the module keeps its children."""
     return module._modules

@@ -5,7 +5,7 @@ from __future__ import annotations
 from relaxc.base.log import warn_once
 from relaxc.model.parameters import is_first_process
 from relaxc.plan.guessed_roles import guess_warnings
-from relaxc.worker.attach_results import ConnectedPlan
+from relaxc.worker.attach_results import CheckedModel, ConnectedPlan
 from relaxc.worker.checks.loop_misuse import WATCHED_ITERATIONS, StepChecks, first_checks
 from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
 from relaxc.worker.setup.argument_checks import AttachOptions
@@ -20,7 +20,6 @@ class CheckRunner:
         self.steps = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
         self.replicas = EqualReplicas(training.optimizers, options, scheduled, connection)
         self.resumed = ResumedReplica(training.optimizers, scheduled)
-        self._checked = checked
         self._connection = connection
         self._first = first_checks(training.optimizers, options.group, scheduled, connection)
         """The checks of the first steps, by optimizer."""
@@ -56,17 +55,17 @@ class CheckRunner:
         if index == len(self.steps) - 1:
             self.replicas.end_iteration()
 
-    def end_iteration(self) -> None:
+    def end_iteration(self, checked: CheckedModel) -> None:
         self._iterations += 1
         self.resumed.expected = {}  # after a step, the checkpoint's checksums no longer apply
-        if self._iterations == 1 and self._checked.training.has_model:
-            self._warn_of_guessed_roles()
+        if self._iterations == 1 and checked.training.has_model:
+            self._warn_of_guessed_roles(checked)
         if self._iterations == WATCHED_ITERATIONS:
             self._first = {}
 
-    def _warn_of_guessed_roles(self) -> None:
+    def _warn_of_guessed_roles(self, checked: CheckedModel) -> None:
         """Warn of guessed roles. This waits for the first step, since the script may load the roles after attach."""
-        manifest, parameters = self._checked.compiled, self._checked.parameters
+        manifest, parameters = checked.compiled, checked.parameters
         if is_first_process(self._connection.groups.rank, parameters):
             for message in guess_warnings(manifest, parameters.parameters, manifest.trace):
                 warn_once(message)

@@ -157,7 +157,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     is_named = checked.training.has_model  # The user can't change an autotuned plan.
     warnings = (
-        *(selector_warnings(manifest, parameters.parameters) if is_named else ()),
+        *(selector_warnings(manifest, parameters.parameters) if is_named and not manifest.awaits_trace else ()),
         *mixing_warnings(manifest, workers),
         *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )

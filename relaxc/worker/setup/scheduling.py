@@ -150,8 +150,8 @@ def _refuse_lbfgs(optimizers: Sequence[torch.optim.Optimizer]) -> None:
 class TracesDifferError(Exception):
     """Raised on all workers. They go on with `trace`, which has the reason and no order."""
 
-    def __init__(self, reason: str) -> None:
-        self.trace = ModelTrace(failure=reason)
+    def __init__(self, reason: str, is_provisional: bool) -> None:
+        self.trace = ModelTrace(failure=reason, is_provisional=is_provisional)
 
 
 def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
@@ -159,8 +159,8 @@ def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
     return sample if isinstance(sample, ModelTrace) else trace_model(model, lambda: as_sample(sample))
 
 
-def trace_signature(manifest: Manifest) -> tuple[str, str]:
-    """Return a hash of the orders and the roles in the trace, and the reason why there is no graph, if any.
+def trace_signature(manifest: Manifest) -> tuple[str, str, bool]:
+    """Return a hash of the orders and the roles in the trace, its `failure`, and whether it is provisional.
 
     The times in the trace are left out, since they depend on the size of the batch.
     """
@@ -168,12 +168,14 @@ def trace_signature(manifest: Manifest) -> tuple[str, str]:
     names = list(trace.weights)
     reads = sorted(names, key=trace.needed)
     gradients = sorted(names, key=trace.ready)
-    return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), trace.failure
+    order = hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))})
+    return order, trace.failure, trace.is_provisional
 
 
-def compare_traces(signatures: Sequence[Sequence[str]]) -> None:
+def compare_traces(signatures: Sequence[Sequence[Any]]) -> None:
     """Raises TracesDifferError unless all workers have the same order. Each rank has given its `trace_signature`."""
-    other = next((rank for rank, (order, _) in enumerate(signatures) if order != signatures[0][0]), None)
+    other = next((rank for rank, (order, *_) in enumerate(signatures) if order != signatures[0][0]), None)
     if other is not None:
-        failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(signatures) if failure)
-        raise TracesDifferError(next(failures, f"ranks 0 and {other} use the weights in different orders"))
+        failures = (f"on rank {rank} {failure}" for rank, (_, failure, _) in enumerate(signatures) if failure)
+        reason = next(failures, f"ranks 0 and {other} use the weights in different orders")
+        raise TracesDifferError(reason, all(is_provisional for *_, is_provisional in signatures))

@@ -76,7 +76,9 @@ def why_unfit(layout: Layout, scheduled: ScheduledPlan) -> str:
     return ""
 
 
-def first_with_other_roles(layout: Layout, manifest: Manifest, parameters: Sequence[Parameter]) -> Parameter | None:
+def first_with_other_roles(
+    layout: Layout | Sequence[Parameter], manifest: Manifest, parameters: Sequence[Parameter]
+) -> Parameter | None:
     """Return the first parameter whose saved roles would change the plan, as a copy that has the saved roles."""
     roles = {p.name: p.roles for p in layout}
     saved = [replace(p, roles=roles.get(p.name, p.roles)) for p in parameters]
@@ -93,7 +95,7 @@ def first_with_other_roles(layout: Layout, manifest: Manifest, parameters: Seque
 
 
 def with_saved_roles(trace: ModelTrace | None, layout: Layout) -> ModelTrace | None:
-    """Add the saved roles to `trace` if it has no roles, since the saved roles are more reliable than a guess."""
-    if not layout or (trace is not None and trace.roles):
+    """Give `trace` the saved roles if it has no final roles, since they are more reliable than a guess."""
+    if not layout or (trace is not None and trace.roles and not trace.is_provisional):
         return trace
     return msgspec.structs.replace(trace or NO_SAMPLE, roles={p.name: p.roles for p in layout})

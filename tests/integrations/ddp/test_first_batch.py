@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -19,10 +18,10 @@ from log_lines import logged
 from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
-from waiting import HANG, until
+from trace_orders import without_trace
+from waiting import until
 
 import relaxc
-from relaxc.model.trace.tracer import LIMIT
 from relaxc.plan.manifest import ModelTrace
 
 WIDTH = 512
@@ -40,16 +39,9 @@ class Shuffled(nn.Module):
         self.order = order
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        for name in self.order:
-            assert name != "?" or not torch.compiler.is_compiling(), "this model can't be traced"
-            x = x if name == "?" else getattr(self, name)(x)
-        return x
-
-
-@contextmanager
-def tracing(limit: float = HANG) -> Iterator[list[str]]:
-    with patch.dict(os.environ, {LIMIT: str(int(limit))}), logged() as lines:
-        yield lines
+        for name in self.order.replace("?", ""):
+            x = getattr(self, name)(x)
+        return SimpleNamespace(square=x.square) if "?" in self.order else x  # A trace finds no tensor in this class.
 
 
 def wrap(model: nn.Module, spec: str = loops.CODED, **arguments: Any) -> tuple[Any, torch.optim.Optimizer]:
@@ -68,9 +60,9 @@ def bucket_order(model: Any) -> str:
     return "".join(p.name[0] for b in model.relaxed._worker.scheduled.schedule.buckets for p in b.members)
 
 
-def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
+def sent_within_backward(rank: int, _workers: int, is_traced: bool) -> bool:
     """Whether this worker has sent bytes before the gradient of the layer that the forward pass calls first."""
-    with tracing(limit):
+    with without_trace(not is_traced):
         model, optimizer = wrap(Shuffled(), bucket_cap_mb=1)
         train(model, optimizer, rank)
     before, seen = model.relaxed.stats()["bytes_sent"], []
@@ -79,7 +71,7 @@ def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
         return model.relaxed.stats()["bytes_sent"] > before
 
     def before_last_gradient(_gradient: torch.Tensor) -> None:
-        if limit:
+        if is_traced:
             until(has_sent)
         dist.barrier()
         seen.append(has_sent())
@@ -93,13 +85,13 @@ def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
 
 @pytest.mark.slow
 def test_traced_buckets_start_earlier_if_weights_are_registered_out_of_order(pool: Pool) -> None:
-    assert pool.run(sent_within_backward, 2, HANG) == [True, True]
-    assert pool.run(sent_within_backward, 2, 0) == [False, False]
+    assert pool.run(sent_within_backward, 2, True) == [True, True]
+    assert pool.run(sent_within_backward, 2, False) == [False, False]
 
 
 def without_a_trace(rank: int, _workers: int, spec: str, wraps: bool) -> tuple[str, list[str]]:
     """Train a model whose trace fails, and a model with a trace. Return the order of the first, and its log."""
-    with tracing() as lines:
+    with logged() as lines:
         model = Shuffled("bc?a")
         if wraps:
             model, optimizer = wrap(model, spec)
@@ -138,9 +130,8 @@ def with_a_role(rank: int, _workers: int, family: str, order: str) -> str:
     spec = f"{words} for norm {brace}{clauses}\n{loops.EXACT if family.startswith('partly') else statement}"
     layers = Shuffled(order)
     layers.n = nn.LayerNorm(WIDTH)
-    with tracing():
-        model, optimizer = wrap(layers, spec)
-        train(model, optimizer, rank, range(5))
+    model, optimizer = wrap(layers, spec)
+    train(model, optimizer, rank, range(5))
     buckets = model.relaxed._worker.scheduled.schedule.buckets
     assert {p.name for bucket in buckets if bucket.body == 0 for p in bucket.members} == {"n.weight", "n.bias"}
     assert model.relaxed.stats()["steps"] == 5 and all(weight.isfinite().all() for weight in model.parameters())
@@ -151,7 +142,7 @@ def with_a_role(rank: int, _workers: int, family: str, order: str) -> str:
 
 ORDERS = {
     **dict.fromkeys(("exact", "compressed", "delayed", "partly local"), ("acb", "acb")),
-    **dict.fromkeys(("local", "diloco", "gossip", "asynchronous"), ("bca", "cba")),
+    **dict.fromkeys(("local", "diloco", "gossip", "asynchronous"), ("bca", "abc")),
 }
 """The order of the buckets with and without a trace. Buckets of weights follow the traced forward pass, or else
 keep their first order."""
@@ -191,7 +182,7 @@ def test_all_workers_take_the_observed_order_of_rank_0(pool: Pool) -> None:
 
 
 def with_orders(rank: int, _workers: int, orders: tuple[str, str]) -> tuple[str, list[str]]:
-    with tracing() as lines:
+    with logged() as lines:
         model, optimizer = wrap(Shuffled(orders[rank]))
         train(model, optimizer, rank)
     order = bucket_order(model)
@@ -203,8 +194,9 @@ def with_orders(rank: int, _workers: int, orders: tuple[str, str]) -> tuple[str,
     ("orders", "buckets", "said"),
     [
         (("bca", "bca"), "acb", FX),
-        (("bca", "cba"), "cba", REGISTRATION + "ranks 0 and 1 use the weights in different orders"),
-        (("bca", "bc?a"), "cba", REGISTRATION + "on rank 1 torch.export has failed"),
+        (("bca", "cba"), "acb", FX),
+        (("bca", "bc?a"), "acb", FX),
+        (("bc?a", "bca"), "cba", REGISTRATION + "the forward pass returns no tensor"),
     ],
 )
 def test_all_workers_take_one_order_and_the_log_says_which(
@@ -216,9 +208,11 @@ def test_all_workers_take_one_order_and_the_log_says_which(
 
 def other_ways_to_attach(rank: int, _workers: int) -> None:
     x = torch.ones(2, WIDTH)
-    with tracing() as lines:
+    with logged() as lines:
         model, optimizer = wrap(Shuffled())
-        assert bucket_order(model) == "cba" and (rank or "before the first batch" in lines[-1])
+        assert bucket_order(model) == "cba"
+        train(model, optimizer, rank)
+        assert bucket_order(model) == "abc" and (rank or FX in lines[-1])
         model.detach()
         model, optimizer = wrap(Shuffled(), sample=x)
         assert bucket_order(model) == "abc"
@@ -233,20 +227,18 @@ def other_ways_to_attach(rank: int, _workers: int) -> None:
 
 
 @pytest.mark.slow
-def test_an_early_attach_needs_a_sample_and_a_closure_does_not(pool: Pool) -> None:
+def test_an_early_attach_and_a_closure_get_a_trace(pool: Pool) -> None:
     pool.run(other_ways_to_attach, 2)
 
 
 def resumed(rank: int, _workers: int, spec: str) -> None:
     """The last layer is registered last, so that it has the role `output` with and without a trace."""
-    with tracing():
-        whole, optimizer = wrap(Shuffled("bac"), spec, sample=ModelTrace(is_observed=True))  # keeps its first order
-        train(whole, optimizer, rank, range(3))
+    whole, optimizer = wrap(Shuffled("bac"), spec, sample=ModelTrace(is_observed=True))  # keeps its first order
+    train(whole, optimizer, rank, range(3))
     saved = copy.deepcopy((whole.module.state_dict(), whole.relaxed.state_dict(), optimizer.state_dict()))
     train(whole, optimizer, rank, range(3, 6))
-    with tracing():
-        model, optimizer = wrap(Shuffled("bac"), spec, sample=torch.ones(1, WIDTH))
-        model.attach()
+    model, optimizer = wrap(Shuffled("bac"), spec, sample=torch.ones(1, WIDTH))
+    model.attach()
     model.module.load_state_dict(saved[0])
     model.relaxed.load_state_dict(saved[1])
     optimizer.load_state_dict(saved[2])
@@ -265,7 +257,7 @@ def test_a_resume_with_another_order_gives_the_same_bits(pool: Pool, spec: str) 
 
 
 def members(rank: int, workers: int, orders: tuple[str, str]) -> list[str]:
-    with tracing(), same_members(workers) as membership:
+    with same_members(workers) as membership:
         model, optimizer = wrap(Shuffled(orders[rank]), membership=membership)
         train(model, optimizer, rank)
         found = [bucket_order(model)]
@@ -292,14 +284,13 @@ class Communicating(Shuffled):
 
 
 def trace_with_a_collective(rank: int, _workers: int) -> None:
-    with tracing():
-        model, _optimizer = wrap(Communicating(), sample=torch.ones(2 + rank, WIDTH))
-        assert bucket_order(model) == "abc"
-        model.detach()
+    model, _optimizer = wrap(Communicating(), sample=torch.ones(2, WIDTH))
+    assert bucket_order(model) == "abc"
+    model.detach()
 
 
 @pytest.mark.slow
-def test_a_trace_needs_no_other_worker(pool: Pool) -> None:
+def test_the_pass_of_a_sample_may_have_a_collective(pool: Pool) -> None:
     pool.run(trace_with_a_collective, 2)
 
 
@@ -316,8 +307,7 @@ def compiled_graphs(rank: int, _workers: int, outside: bool) -> list[int]:
             return torch.compile(module, backend=lambda graph, _: graphs.append(graph) or graph)
 
         inner = ddp(net if outside else compiled(net), bucket_cap_mb=1, **arguments)
-        with tracing():
-            train(compiled(inner) if outside else inner, loops.sgd(net), rank, range(2))
+        train(compiled(inner) if outside else inner, loops.sgd(net), rank, range(2))
         counts.append(len(graphs))
     assert bucket_order(inner) == "abc"
     inner.detach()

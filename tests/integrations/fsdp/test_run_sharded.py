@@ -16,8 +16,8 @@ from launches import RULE, launch
 pytestmark = pytest.mark.slow
 
 IMPORTS = {
-    "plain": "torch.distributed.checkpoint,torch.distributed.fsdp,torch.export._trace",
-    "libraries": "transformers.trainer,transformers.models.llama.modeling_llama,lightning,torch.export._trace",
+    "plain": "torch.distributed.checkpoint,torch.distributed.fsdp",
+    "libraries": "transformers.trainer,transformers.models.llama.modeling_llama,lightning",
     "titan": "titan_on_cpu",
 }
 FROM_FX = "the buckets follow the FX graph of the model"

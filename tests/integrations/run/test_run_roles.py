@@ -27,7 +27,7 @@ def expected_statements(name: str) -> dict[str, str]:
 
 
 def cases_of(name: str) -> list[str]:
-    """Return the cases of a model. Tracing takes a second on each rank, so only one of KINDS traces the model."""
+    """Return the cases of a model. To keep the launch short, only one of KINDS traces the model."""
     traced = KINDS[list(ARCHITECTURES).index(name) % len(KINDS)]
     ways = [f"{traced}_traced", *(f"{kind}_untraced" for kind in KINDS)]
     if name == WITHOUT_MODULES:  # Only the trace finds the roles of this model.

@@ -8,7 +8,6 @@ import pytest
 from folders import DDP_SCRIPTS
 from ordinary_models import MODELS
 from torchrun import GPT2, on_two_workers, output_of, start
-from waiting import HANG
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +24,6 @@ def run(script: str, module: str) -> str:
 @pytest.fixture(autouse=True)
 def _in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RELAXC_TRACE_SECONDS", str(int(HANG)))
 
 
 def test_ordinary_models_are_traced() -> None:

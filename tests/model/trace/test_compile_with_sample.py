@@ -30,6 +30,15 @@ class Broken(nn.Module):
     def forward(self, x):
         return self.inner(x) + torch.zeros(3)
 
+class Deciding(Broken):
+    def forward(self, x):
+        return x if x.isnan().any() else self.inner(x)
+
+class OnlyExported(Broken):
+    def forward(self, x):
+        assert torch.compiler.is_exporting()
+        return self.inner(x)
+
 def raises():
     return mlp().absent
 
@@ -75,6 +84,17 @@ def test_a_plan_with_a_sample_holds_its_trace(folder: Path, capsys: pytest.Captu
     assert "buckets" not in err and "without a gradient" not in out
 
 
+@pytest.mark.parametrize("model", ["OnlyExported", "Deciding"])
+def test_the_sample_runs_for_real_only_if_the_export_fails(
+    folder: Path, capfd: pytest.CaptureFixture[str], model: str
+) -> None:
+    assert compiled(model, "f32[4,8]") == 0
+    assert read_plan(folder / "plan").trace.roles["inner.weight"] == ("output",)
+    err = capfd.readouterr().err
+    assert ("runs the sample for real" in err and line("isnan") in err) == (model == "Deciding")
+    assert "def forward" not in err
+
+
 def test_a_plan_without_a_sample_has_no_trace(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert compiled("made", None) == 0  # a model instance, which is callable like a factory
     assert read_plan(folder / "plan").trace is None and "without --sample" in capsys.readouterr().out
@@ -114,7 +134,7 @@ def test_a_failed_trace_is_reported_and_the_plan_is_written(
 ) -> None:
     assert compiled(model, sample) == 0
     out = capsys.readouterr().out
-    assert "the buckets follow the order of registration, since torch.export has failed" in out and said in out
+    assert "the buckets follow the order of registration, since the forward pass has failed" in out and said in out
     assert "without a gradient" not in out and (folder / "plan").exists()
 
 

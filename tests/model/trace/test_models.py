@@ -62,7 +62,7 @@ class Transformer(nn.Module):
 
 def test_a_transformer_with_a_tied_embedding() -> None:
     trace = trace_in_training_mode(Transformer(), (torch.randint(0, 50, (2, 7)),))
-    block = ["self_attn", "norm1", "linear1", "linear2", "norm2"]
+    block = ["self_attn", "self_attn.out_proj", "norm1", "linear1", "linear2", "norm2"]
     assert by_need(trace) == ["embed", *(f"blocks.layers.{i}.{part}" for i in range(2) for part in block)]
     assert by_gradient(trace)[-1] == "embed" and sound(trace)
     assert "head.weight" not in trace.weights
@@ -88,7 +88,7 @@ def test_a_model_whose_input_decides_its_depth() -> None:
 
 def test_a_model_that_cannot_be_traced_takes_the_order_of_registration() -> None:
     trace = trace_in_training_mode(Deciding(), (torch.randn(2, 5),))
-    assert "order of registration, since torch.export has failed" in str(trace) and "test_models.py:" in str(trace)
+    assert "order of registration, since the forward pass has failed" in str(trace) and "test_models.py:" in str(trace)
 
 
 class Lstm(nn.Module):
@@ -118,7 +118,7 @@ def test_outputs_in_nested_containers(reentrant: bool) -> None:
             return {"mean": (self.head(x.mean((2, 3))), "a word"), "most": [x.amax((2, 3))]}
 
     trace = trace_in_training_mode(Nested(), (torch.randn(4, 3, 9, 9),))
-    assert by_need(trace) == ["conv", "norm", "head"] and by_gradient(trace) == ["head", "norm", "conv"]
+    assert by_need(trace) == by_gradient(trace)[::-1] == (["conv", "head"] if reentrant else ["conv", "norm", "head"])
 
 
 def test_half_precision_in_autocast() -> None:

@@ -11,6 +11,7 @@ from role_models import ARCHITECTURES, TOKENS, Architecture
 from torch import nn
 from torch.nn import functional
 
+from relaxc.model.trace.export import trace_exported
 from relaxc.model.trace.graph import Sample, as_sample
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.trace.tracer import trace_model
@@ -29,9 +30,12 @@ def expected(architecture: Architecture, model: nn.Module) -> dict[str, tuple[st
 def test_the_graph_alone_gives_the_roles_of(name: str) -> None:
     architecture = ARCHITECTURES[name]
     model = architecture.model()
+    model.get_output_embeddings = lambda: None
     trace = trace_model(model, lambda: as_sample(architecture.batch))
     assert not trace.failure
-    assert trace.roles == roles_of(model, trace) == expected(architecture, model)
+    assert trace.roles == roles_of(model, trace) == expected(architecture, model) and not trace.guessed
+    if architecture.class_name:
+        assert trace_exported(model, as_sample(architecture.batch)).roles == trace.roles
 
 
 @pytest.mark.slow
@@ -102,10 +106,51 @@ USES: dict[str, tuple[Callable[[Any, torch.Tensor], Any], dict[str, str]]] = {
 def test_the_operations_decide(use: str) -> None:
     forward, roles = USES[use]
     model = Calls(forward)
-    trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
+    trace = trace_model(model, lambda: Sample((torch.ones(2, 16, requires_grad=True),)))
     assert not trace.failure
     found = {name: [role for role in of if role != "transposed"] for name, of in roles_of(model, trace).items()}
     assert {name: " ".join(of) for name, of in found.items() if of} == roles
+
+
+class Kernel(torch.autograd.Function):
+    """An operation whose inside autograd doesn't record."""
+
+    @staticmethod
+    def forward(_ctx: Any, x: torch.Tensor, *_others: torch.Tensor) -> torch.Tensor:
+        return x.clone()
+
+
+def normalized(x: torch.Tensor) -> torch.Tensor:
+    return x * x.square().mean(-1, keepdim=True).rsqrt()
+
+
+GUESSES: dict[str, tuple[Callable[[Any, torch.Tensor], Any], str, str, str, str]] = {
+    "hidden states": (lambda p, x: (h := x + x @ p.m, h @ p.n), "", "output", "n", "m"),
+    "hidden states and a loss": (lambda p, x: {"h": (h := x @ p.m), "loss": (h @ p.n).sum()}, "", "output", "n", ""),
+    "a head that feeds itself": (lambda p, x: (y := x @ p.m @ p.n, y @ p.m @ p.n), "", "output", "n", ""),
+    "an unused matrix": (lambda p, x: x @ p.m, "", "output", "m", "mn"),
+    "a frozen body": (lambda p, x: x @ p.m @ p.n, "mvw", "output", "n", ""),
+    "a frozen head": (lambda p, x: x @ p.m @ p.n, "n", "output", "", "m"),
+    "a frozen head on the left": (lambda p, x: p.n @ (x @ p.m).T, "n", "output", "", "m"),
+    "a frozen norm by hand": (lambda p, x: normalized(x @ p.m @ p.n) * p.v, "v", "output", "", "n"),
+    "a product with the batch": (lambda p, x: x @ p.m @ p.n @ x.T, "", "output", "n", "n"),
+    "a fused head": (lambda p, x: Kernel.apply(x @ p.m, p.n), "", "output", "n", ""),
+    "a frozen fused head": (lambda p, x: Kernel.apply(x @ p.m, p.n), "n", "output", "", "m"),
+    "an opaque model": (lambda p, x: Kernel.apply(x, p.m, p.n), "", "output", "", "mn"),
+    "an opaque table": (lambda p, x: Kernel.apply(x, p.m) @ p.n, "", "embedding", "", "m"),
+    "a norm of the batch": (lambda p, x: normalized(x) * p.v, "ws", "norm", "", "v"),
+}
+"""A forward pass, its frozen parameters, a role, the parameters that get it, and those for which it is a guess."""
+
+
+@pytest.mark.parametrize("case", GUESSES)
+def test_a_role_is_right_or_marked_as_a_guess(case: str) -> None:
+    forward, frozen, role, *wanted = GUESSES[case]
+    model = Calls(forward)
+    for name in frozen:
+        model.get_parameter(name).requires_grad_(False)
+    trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
+    assert ["".join(n for n in of if role in of[n]) for of in (roles_of(model, trace), trace.guessed)] == wanted
 
 
 ORIENTATIONS: dict[str, Callable[[Any, torch.Tensor], Any]] = {

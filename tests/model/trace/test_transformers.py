@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
 from types import ModuleType
 
 import pytest
 import torch
+from ordinary_models import of_transformers
 from trace_orders import by_gradient, by_need, sound
+from waiting import HANG
 
+import relaxc
+from relaxc.model.parameters import read_parameters
 from relaxc.model.trace.sample import trace_in_training_mode
+from relaxc.plan.guessed_roles import guess_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -65,3 +73,36 @@ def test_vit(transformers: ModuleType) -> None:
     assert first["embeddings.cls_token"] < first["embeddings.position_embeddings"] < first["layernorm.weight"]
     assert by_gradient(trace)[0] == "pooler.dense"
     assert by_gradient(trace)[-1] == "embeddings.patch_embeddings.projection"
+
+
+@pytest.mark.parametrize("way", ["hidden states", "compiled", "reentrant", "LoRA", "compiled LoRA", "reentrant LoRA"])
+def test_a_language_model_names_its_output_layer(way: str) -> None:
+    model = of_transformers("LlamaForCausalLM", **SMALL, use_cache=False, output_hidden_states=True)
+    if "reentrant" in way:
+        model.gradient_checkpointing_enable({"use_reentrant": True})
+    if "LoRA" in way:
+        peft = pytest.importorskip("peft")
+        model = peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear"))
+    if "compiled" in way:
+        model = torch.compile(model, backend="aot_eager")
+    manifest = relaxc.compile("relax gradients for output\nrelax gradients", model=model, sample=TOKENS).manifest
+    parameters = read_parameters(model, trace=manifest.trace).parameters
+    assert [p.name for p in parameters if "output" in p.roles] == ([] if "LoRA" in way else ["lm_head.weight"])
+    assert not guess_warnings(manifest, parameters, manifest.trace)
+
+
+LLAMA_8B = """
+import atexit, pathlib, torch, transformers
+atexit.register(lambda: print(pathlib.Path("/proc/self/status").read_text()))
+sizes = dict(vocab_size=128256, hidden_size=4096, intermediate_size=14336, num_key_value_heads=8, num_hidden_layers=32)
+with torch.device("meta"):
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes))
+"""
+
+
+def test_a_model_that_is_too_large_for_the_host_is_exported(tmp_path: Path) -> None:
+    (tmp_path / "large.py").write_text(LLAMA_8B)
+    command = [sys.executable, "-m", "relaxc", "compile", "allreduce", "--model=large:model", "--sample=i64[4,4096]"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, text=True, timeout=HANG)
+    assert "which reads 291 weights" in done.stdout and "for real" not in done.stderr
+    assert int(done.stdout.partition("VmHWM:")[2].split()[0]) * 1024 < 2e9

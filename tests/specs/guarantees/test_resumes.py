@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from itertools import product
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,6 +15,7 @@ from guarantees import OUTPUTS, TOKENS, WIDTH, WORKERS, batch, cases, distribute
 from log_lines import logged
 from pool import Pool
 from torch import nn
+from trace_orders import without_trace
 
 pytestmark = pytest.mark.every_case
 SAVED_STEP, FURTHER_STEPS = 11, 6
@@ -80,13 +79,12 @@ def load(model: Any, optimizer: torch.optim.Optimizer, folder: Path, way: str) -
 def resume(_rank: int, _workers: int, spec: str, way: str, change: str, folder: Path) -> tuple[float, str]:
     """Return the largest relative distance of a matrix from its value in an uninterrupted run, and the log."""
     first, optimizer = new_run()
-    with patch.dict(os.environ, RELAXC_TRACE_SECONDS="600"), distributed(first, optimizer, spec) as model:
+    with distributed(first, optimizer, spec) as model:
         train(model, optimizer, spec, SAVED_STEP)
         save(model, optimizer, folder)
         train(model, optimizer, spec, FURTHER_STEPS, SAVED_STEP)
     second, optimizer = new_run(**CHANGES[change])
-    tracing = patch.dict(os.environ, RELAXC_TRACE_SECONDS="0" if change == "no trace" else "600")
-    with tracing, logged() as lines, distributed(second, optimizer, spec) as model:
+    with without_trace(change == "no trace"), logged() as lines, distributed(second, optimizer, spec) as model:
         load(model, optimizer, folder, way)
         train(model, optimizer, spec, FURTHER_STEPS, SAVED_STEP)
     matrices = [(a, b) for a, b in zip(first.parameters(), second.parameters(), strict=True) if a.ndim > 1]

@@ -1,13 +1,11 @@
-"""A run without a trace takes the roles of the run that it resumes, since they decide which statement applies."""
+"""A run takes the roles of the run that it resumes, since they decide which statement applies."""
 
 from __future__ import annotations
 
 import copy
-import os
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import loops
 import pytest
@@ -20,10 +18,9 @@ from log_lines import logged, warned
 from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
-from waiting import HANG
+from trace_orders import without_trace
 
 import relaxc
-from relaxc.model.trace.tracer import LIMIT
 
 pytestmark = pytest.mark.slow
 
@@ -52,10 +49,10 @@ class Script:
         plan = loops.plan(SPECS.get(spec, spec))
         self.model = relaxc.DistributedDataParallel(HeadFirst(), spec=plan, advise=False, **options)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
-        self._limit = str(HANG if is_traced else 0)
+        self._is_traced = is_traced
 
     def train(self, first: int, end: int) -> list[torch.Tensor]:
-        with patch.dict(os.environ, {LIMIT: self._limit}):
+        with without_trace(not self._is_traced):
             for t in range(first, end):
                 tokens = TOKENS + 16 * dist.get_rank() + t
                 self.optimizer.zero_grad()
@@ -76,13 +73,13 @@ class Script:
         return name
 
 
-def resumed_without_trace(rank: int, _workers: int, spec: str, way: str, folder: Path) -> str:
+def resumed(rank: int, _workers: int, spec: str, way: str, is_traced: bool, folder: Path) -> str:
     whole, key = Script(spec, is_traced=True), f"relaxed{rank}"
     whole.train(0, SAVED)
     dcp.save({"model": whole.model.state_dict(), key: (whole.model.relaxed.state_dict(),)}, checkpoint_id=folder)
     snapshot, wanted = whole.snapshot(), whole.train(SAVED, END)
     whole.model.detach()
-    script = Script(spec, is_traced=False)
+    script = Script(spec, is_traced)
     with logged() as lines, warned() as warnings:
         if way == "as in the guide":
             state = {"model": script.model.state_dict(), key: None}
@@ -104,11 +101,12 @@ def resumed_without_trace(rank: int, _workers: int, spec: str, way: str, folder:
     return "\n".join(lines)
 
 
+@pytest.mark.parametrize("is_traced", [True, False])
 @pytest.mark.parametrize(
     ("spec", "way"), pairs(SPECS, ["optimizer after attach", "optimizer before attach", "as in the guide"])
 )
-def test_a_run_without_a_trace_resumes_with_the_same_bits(pool: Pool, tmp_path: Path, spec: str, way: str) -> None:
-    log = pool.run(resumed_without_trace, 2, spec, way, tmp_path)[0]
+def test_a_run_resumes_with_the_same_bits(pool: Pool, tmp_path: Path, spec: str, way: str, is_traced: bool) -> None:
+    log = pool.run(resumed, 2, spec, way, is_traced, tmp_path)[0]
     assert "starts anew" not in log and (TAKES_ROLES in log) == (way != "optimizer before attach"), log
 
 
@@ -117,7 +115,7 @@ def resumed_with_trace(_rank: int, _workers: int, spec: str) -> str:
     guessing.train(0, SAVED)
     snapshot = guessing.snapshot()
     guessing.model.detach()
-    script = Script(spec, is_traced=True)
+    script = Script(spec, is_traced=True, sample=TOKENS)
     script.load(snapshot)
     with logged() as lines:
         script.train(SAVED, END)
@@ -134,8 +132,28 @@ def resumed_with_trace(_rank: int, _workers: int, spec: str) -> str:
         (FAMILIES["diloco"], "resumes from each rank's own state"),
     ],
 )
-def test_a_trace_overrides_the_saved_roles_and_restarts_only_if_they_matter(pool: Pool, spec: str, event: str) -> None:
+def test_a_sample_overrides_the_saved_roles_and_restarts_only_if_they_matter(pool: Pool, spec: str, event: str) -> None:
     assert event in pool.run(resumed_with_trace, 2, spec)[0]
+
+
+def resumed_from_a_guess(rank: int, _workers: int, loading: int) -> tuple[str, bool]:
+    guessing = Script("diloco", is_traced=False)
+    guessing.train(0, SAVED)
+    snapshot = guessing.snapshot()
+    guessing.model.detach()
+    script = Script("diloco", is_traced=True)
+    if rank < loading:
+        script.load(snapshot)
+    with warned() as warnings:
+        script.train(SAVED, END)
+    output = script.output
+    script.model.detach()
+    return output, any("had to guess" in text for text in warnings)
+
+
+def test_saved_roles_override_the_first_pass_with_a_warning_if_all_ranks_have_loaded(pool: Pool) -> None:
+    assert pool.run(resumed_from_a_guess, 2, 2)[0] == ("hidden.weight", True)
+    assert pool.run(resumed_from_a_guess, 2, 1)[0] == ("head.weight", False)
 
 
 def only_one_has_loaded(rank: int, workers: int, spec: str, is_elastic: bool) -> list[tuple[int, str]]:

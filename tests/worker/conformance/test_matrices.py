@@ -184,10 +184,8 @@ def in_both_orientations(rank: int, _workers: int) -> None:
     for is_transposed in (False, True):
         model = relaxc.DistributedDataParallel(Products(is_transposed), spec=LOWRANK, advise=False)
         optimizer = loops.sgd(model)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("RELAXC_TRACE_SECONDS", "600")
-            for t in range(3):
-                loops.step(model, optimizer, rank, t)
+        for t in range(3):
+            loops.step(model, optimizer, rank, t)
         model.detach()
         weights.append(loops.weights(model)[0])
     loops.close([weights[1].T], [weights[0]], 1e-6)

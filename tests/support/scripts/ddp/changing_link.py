@@ -26,7 +26,7 @@ class Regression(lightning.LightningModule):
 
     def forward(self, x, labels):
         loss = nn.functional.mse_loss(self.layers(x), labels)
-        if loss.requires_grad and not torch.compiler.is_exporting():
+        if loss.requires_grad:
             loss.register_hook(lambda _: self.note_pass())
         return {"loss": loss}
 

@@ -33,7 +33,7 @@ def train(case, model):
 
 # On a busy machine even the loopback is slow, so the steps get invented times.
 patch.object(StepTimer, "_read", lambda _, ended: StepSample(ended.number, ended.steps, 0.1, [0.001])).start()
-patch("os.fork", side_effect=AssertionError("a trace")).start()
+patch("relaxc.model.trace.tracer.graph_of", side_effect=SystemExit("a trace")).start()
 dist.init_process_group("gloo")
 
 train("ddp", nn.parallel.DistributedDataParallel(loops.mlp()))

@@ -6,7 +6,6 @@ from unittest.mock import MagicMock
 
 import torch
 import torch._inductor.lowering
-import torch.export._trace
 import torchao.quantization  # noqa: F401 - like the modules above, it must see that Triton is absent
 
 TRITON = ("triton", "triton.language")
