@@ -20,7 +20,7 @@ from families import FAMILIES, hold_store
 from log_lines import logged
 from pool import Pool
 from ports import free_port
-from waiting import until
+from waiting import HANG, until
 
 import relaxc
 from relaxc.comm.collectives import checksum
@@ -83,7 +83,8 @@ def train(trainer: Any, port: int, spec: str, checkpoint: Path | None = None, **
     """Train as a host of the run, and return the steps that Trainer has counted."""
     steps: list[int] = []
     on_event(trainer, "on_step_end", steps.append)
-    trainer.add_callback(relaxc.ElasticCallback(trainer, f"127.0.0.1:{port}", loops.plan(spec), **options))
+    # A host may block until another one joins, and no host joins while a member has stood still for `silent` seconds.
+    trainer.add_callback(relaxc.ElasticCallback(trainer, f"127.0.0.1:{port}", loops.plan(spec), silent=HANG, **options))
     trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
     return steps
 
