@@ -32,10 +32,6 @@ PROGRAM = "from relaxc.base.background import serve; serve({function!r}, {parent
 IDLE = "--idle"
 
 CORE_TIMES = Path("/proc/stat")
-PROCESSES = Path("/proc")
-TIME_FIELDS, CORE_FIELD, POLICY_FIELD = slice(11, 15), 36, 38
-"""The indices of fields in /proc/PID/stat, counted after the process name: the four processor times (utime to cstime),
-the core that the process last ran on, and the scheduling policy."""
 ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
@@ -44,15 +40,15 @@ SESSION_TRIES, SESSION_PAUSE = 30, 0.1
 
 
 class SpareCores:
-    """Measures how many of this process's cores are idle, or only run processes with the idle priority."""
+    """Measures how many of this process's cores are idle. A core that runs a build counts as busy."""
 
     def __init__(self) -> None:
-        self._time, self._idle = time.monotonic(), _idle_seconds() + _seconds_at_idle_priority()
+        self._time, self._idle = time.monotonic(), _idle_seconds()
 
     def are_enough(self) -> bool:
         """Whether the idle cores since the last call, or since the start, would suffice for background work."""
         start, idle = self._time, self._idle
-        self._time, self._idle = time.monotonic(), _idle_seconds() + _seconds_at_idle_priority()
+        self._time, self._idle = time.monotonic(), _idle_seconds()
         return self._idle - idle > ENOUGH_CORES * (self._time - start)
 
 
@@ -64,21 +60,6 @@ def _idle_seconds() -> float:
         return 0.0
     usable = {f"cpu{core}" for core in os.sched_getaffinity(0)}
     return sum(int(row[4]) for row in rows if row[0] in usable) / os.sysconf("SC_CLK_TCK")
-
-
-def _seconds_at_idle_priority() -> float:
-    """Return the processor time of idle-priority processes and their finished children, on this process's cores.
-
-    This time counts as spare. Otherwise the runtime's early build would make the cores look busy.
-    """
-    ticks, usable = 0, os.sched_getaffinity(0)
-    # `Path.glob` would raise an error if a process ended during the scan.
-    for process in filter(str.isdigit, os.listdir(PROCESSES) if PROCESSES.is_dir() else ()):  # noqa: PTH208
-        with suppress(OSError):  # The process may have ended.
-            fields = (PROCESSES / process / "stat").read_bytes().rpartition(b")")[2].split()
-            if int(fields[POLICY_FIELD]) == os.SCHED_IDLE and int(fields[CORE_FIELD]) in usable:
-                ticks += sum(map(int, fields[TIME_FIELDS]))
-    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def has_idle_priority() -> bool:

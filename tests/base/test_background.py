@@ -14,7 +14,6 @@ import msgspec
 import pytest
 from waiting import HANG, until
 
-from relaxc.base import background
 from relaxc.base.background import PROGRAM, BackgroundCall, SpareCores
 from relaxc.errors import BuildError
 
@@ -79,7 +78,6 @@ def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: 
         (tmp_path / "stat").write_text(f"cpu  0 0 0 {usable + other}\ncpu0 0 0 0 {other}\ncpu1 0 0 0 {usable}\n")
 
     monkeypatch.setattr("relaxc.base.background.CORE_TIMES", tmp_path / "stat")
-    monkeypatch.setattr("relaxc.base.background.PROCESSES", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1})
     set_times(0.0, 0, 0)
     cores = SpareCores()
@@ -87,20 +85,6 @@ def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: 
     assert cores.are_enough()
     set_times(2.0, 120, 100)
     assert not cores.are_enough()
-
-
-def test_the_time_of_a_process_with_the_idle_priority_is_spare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("relaxc.base.background.PROCESSES", tmp_path)
-    with subprocess.Popen(
-        [sys.executable, "-c", "input(sum(range(10**7)))"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as process:
-        process.stdout.read(1)
-        (tmp_path / "2").mkdir()  # a process that has just ended
-        (tmp_path / "1").symlink_to(f"/proc/{process.pid}")
-        before = background._seconds_at_idle_priority()
-        background.make_idle(process.pid)
-        assert before == 0 < background._seconds_at_idle_priority()
-        process.communicate(b"\n")
 
 
 def test_the_process_kills_itself_if_its_parent_is_gone() -> None:
