@@ -1,6 +1,7 @@
-"""The pages of the reference that are made from the code: the commands, and the specs, codecs and statements."""
+"""The pages of the reference that are made from the code: the commands, the library, and the patches."""
 
 import os
+from collections import defaultdict
 from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path
@@ -8,6 +9,7 @@ from unittest.mock import patch
 
 from docs.generate.library import library
 from docs.generate.spec_text import described, fenced
+from relaxc.base.patches import CHANGES
 from relaxc.base.resources import folder
 from relaxc.cli.commands import COMMANDS
 from relaxc.cli.main import status
@@ -60,8 +62,23 @@ def statements() -> str:
     return "\n\n".join(["# What the statements stand for", intro, *sections_of("specs/builtin")])
 
 
+def patches() -> str:
+    """Return the table of lasting changes, with a section for each condition."""
+    intro = (
+        "relaxc patches torch, so that a script needs no change. This page lists each change that lasts in a training "
+        "process, except for the hooks on your own model, optimizer, scaler or engine. `import relaxc` alone changes "
+        "nothing. The *wrapper* is `relaxc.DistributedDataParallel`, and a `*` in a name stands for any text."
+    )
+    tables: dict[str, str] = defaultdict(lambda: "| target | reason |\n|---|---|")
+    for when, target, reason in CHANGES:
+        is_code = "." in target or target.isupper()
+        tables[when] += f"\n| {f'`{target}`' if is_code else target} | {reason} |"
+    sections = [f"## {when}\n\n{table}" for when, table in tables.items()]
+    return "\n\n".join(["# What relaxc changes in a process", intro, *sections])
+
+
 def sections_of(name: str) -> list[str]:
     return [f"## {path.stem}\n\n{described(path)}" for path in sorted(folder(name).glob("*.relax"))]
 
 
-PAGES = {"commands": commands, "specs": library, "codecs": codecs, "statements": statements}
+PAGES = {"commands": commands, "specs": library, "codecs": codecs, "statements": statements, "patches": patches}

@@ -13,6 +13,7 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from relaxc.base.patches import patch
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.errors import ExchangeError
 from relaxc.model.training_objects import parameters_of
@@ -42,7 +43,7 @@ def _patch_scaler_class(name: str) -> None:
         _call_watchers(self, optimizer)
         return method(self, optimizer, *args, **kwargs)
 
-    setattr(GradScaler, name, watched)
+    patch(GradScaler, f"GradScaler.{name}", watched)
 
 
 @never_compiled

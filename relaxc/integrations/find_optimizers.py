@@ -17,6 +17,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from relaxc.base.patches import patch
 from relaxc.model.training_objects import inner_optimizers, parameters_of
 from relaxc.worker.state.in_optimizer import note_loads
 
@@ -109,7 +110,7 @@ def skip_search_for_older_objects() -> None:
     _has_searched = True
 
 
-def _note_new_objects(owner: type, name: str) -> None:
+def _note_new_objects(owner: type, owner_name: str, name: str) -> None:
     method = getattr(owner, name)
 
     @wraps(method)
@@ -119,10 +120,10 @@ def _note_new_objects(owner: type, name: str) -> None:
         if is_new:
             _numbers[self] = next(_counter)
 
-    setattr(owner, name, noting)
+    patch(owner, f"{owner_name}.{name}", noting)
 
 
 note_loads()
-for _owner in (Optimizer, GradScaler):
-    _note_new_objects(_owner, "__init__")
-    _note_new_objects(_owner, "__setstate__")  # copies and unpickled objects
+for _name in ("__init__", "__setstate__"):  # The second method makes copies and unpickled objects.
+    _note_new_objects(Optimizer, "Optimizer", _name)
+    _note_new_objects(GradScaler, "GradScaler", _name)

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from relaxc.base.patches import listed_attribute, patch
 from relaxc.base.run_environment import SHARDS
 from relaxc.errors import ModelError
 from relaxc.integrations.deepspeed import advice, checkpoints, internals, launcher
@@ -30,25 +31,31 @@ LOCAL_SHARD_ACCESSORS = [
 def patch_deepspeed(deepspeed: Any) -> None:
     """Patch the package `deepspeed`, before other code imports names from it."""
     launcher.share_environment()
+    engine = deepspeed.DeepSpeedEngine
     if not os.environ.get(SHARDS):
-        internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_suggest_replicas)
+        _wrap(engine, "DeepSpeedEngine.__init__", _init_and_suggest_replicas)
         return
     try:
         internals.require(deepspeed, internals.OF_PACKAGE)
     except ModelError:  # Trainer imports DeepSpeed also for a script that doesn't use it, so the error must wait.
-        internals.wrap(deepspeed, "initialize", lambda *_, **__: internals.require(deepspeed, internals.OF_PACKAGE))
+        _wrap(deepspeed, "deepspeed.initialize", lambda *_, **__: internals.require(deepspeed, internals.OF_PACKAGE))
         return
     partition_parameters = deepspeed.runtime.zero.partition_parameters
-    partition_parameters.dist = broadcasts = WorldBroadcasts(partition_parameters.dist)
-    internals.wrap(deepspeed.DeepSpeedEngine, "_zero3_consolidated_16bit_state_dict", broadcasts.within_replica)
-    internals.wrap(deepspeed.zero.Init, "__init__", _partition_within_replica)
-    internals.wrap(deepspeed.DeepSpeedEngine, "_configure_distributed_model", _shard_within_replica)
-    internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_with_exchange)
+    broadcasts = WorldBroadcasts(partition_parameters.dist)
+    patch(partition_parameters, "partition_parameters.dist", broadcasts)
+    _wrap(engine, "DeepSpeedEngine._zero3_consolidated_16bit_state_dict", broadcasts.within_replica)
+    _wrap(deepspeed.zero.Init, "Init.__init__", _partition_within_replica)
+    _wrap(engine, "DeepSpeedEngine._configure_distributed_model", _shard_within_replica)
+    _wrap(engine, "DeepSpeedEngine.__init__", _init_with_exchange)
     for module in (deepspeed.utils, sys.modules["deepspeed.utils.tensor_fragment"]):  # A class shadows this name.
         for name in FULL_GRADIENTS:
-            internals.wrap(module, name, _after_exchange)
+            _wrap(module, f"utils.{name}", _after_exchange)
         for name in LOCAL_SHARD_ACCESSORS:
-            internals.wrap(module, name, partial(refuse_local_shard, name))
+            _wrap(module, f"utils.{name}", partial(refuse_local_shard, name))
+
+
+def _wrap(owner: Any, target: str, hook: Callable[..., Any]) -> None:
+    internals.wrap(owner, listed_attribute(target), hook)
 
 
 def _init_and_suggest_replicas(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:

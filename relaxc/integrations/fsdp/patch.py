@@ -18,6 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from relaxc.attach.step_watchers import closure_of, watch_steps
+from relaxc.base.patches import patch
 from relaxc.base.run_environment import ATTACH
 from relaxc.base.torch_compat.objects import all_parameters, never_compiled
 from relaxc.base.torch_compat.sharded_parameter import (
@@ -98,10 +99,10 @@ def patch_fully_shard(source: Any) -> None:
             method = getattr(module, method_name)
             setattr(module, method_name, wraps(method)(partial(_call_method, module, method)))
 
-    source.register_fsdp_forward_method = register_and_watch
-    source.FSDPState.init = init_and_note
-    source.FSDPModule.__call__ = call
-    source.fully_shard = flat_mesh.with_replicas(source.fully_shard)
+    patch(source, "fsdp.register_fsdp_forward_method", register_and_watch)
+    patch(source.FSDPState, "FSDPState.init", init_and_note)
+    patch(source.FSDPModule, "FSDPModule.__call__", call)
+    patch(source, "fsdp.fully_shard", flat_mesh.with_replicas(source.fully_shard))
 
 
 def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -182,4 +183,4 @@ def save_first_replica(source: Any) -> None:
             return deduplicate(all_plans, *args, **kwargs)
         return deduplicate(all_plans, save_to_lowest_rank=True)
 
-    source.dedup_save_plans = save_to_lowest_rank
+    patch(source, "_dedup_save_plans.dedup_save_plans", save_to_lowest_rank)

@@ -13,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from relaxc.attach.step_watchers import watch_steps
+from relaxc.base.patches import patch
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.base.torch_compat.sharded_parameter import sharded_parameters
 from relaxc.integrations.hsdp.equal_replicas import HsdpModels
@@ -65,8 +66,8 @@ def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
 @cache
 def _change_torch() -> None:
     watch_steps(_before_step)
-    FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
-    Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
+    patch(FSDPState, "FSDPState._lazy_init", _with_first_pass(FSDPState._lazy_init))  # noqa: SLF001
+    patch(Optimizer, "Optimizer.load_state_dict", _with_moved_states(Optimizer.load_state_dict))
 
 
 def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:

@@ -12,11 +12,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
+from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.autotune.early_build import start_runtime_build
 from relaxc.autotune.summary import note_optimizer_step
 from relaxc.base.log import warn_once
+from relaxc.base.patches import patch
 from relaxc.base.run_environment import MARKER
 from relaxc.base.torch_compat.distributed import PrefixStore
 from relaxc.base.torch_compat.objects import never_compiled
@@ -38,12 +40,12 @@ def replace_ddp(_torch: object) -> None:
     """Start the runtime's build, and overwrite the methods of torch's class. Called as soon as torch is imported."""
     start_runtime_build()
     # Some libraries pass an argument, such as find_unused_parameters, only if the constructor's signature has it.
-    signature = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__)
+    signature = inspect.signature(TorchDDP.__init__)
     DistributedDataParallel.__init__.__signature__ = signature  # type: ignore[attr-defined]
     # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
     for name in REPLACED:
-        setattr(torch.nn.parallel.DistributedDataParallel, name, vars(DistributedDataParallel)[name])
-    dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
+        patch(TorchDDP, f"DistributedDataParallel.{name}", vars(DistributedDataParallel)[name])
+    patch(dist.distributed_c10d, "distributed_c10d.rendezvous", _rendezvous)
     skip_search_for_older_objects()
     register_optimizer_step_post_hook(_after_step)  # A step with a closure may attach the plan.
 

@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from relaxc.base.patches import listed_attribute, patch
 from relaxc.base.run_environment import PREDICT
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.errors import ModelError
@@ -53,7 +54,7 @@ def measure_script(_torch: object) -> None:
     def recorded_backward(*args: Any, **kwargs: Any) -> None:
         recorder.run_backward(lambda: backward(*args, **kwargs))
 
-    torch.autograd.backward = recorded_backward
+    patch(torch.autograd, "autograd.backward", recorded_backward)
     register_optimizer_step_post_hook(recorder.after_update)
 
 
@@ -65,7 +66,7 @@ def measure_zero(deepspeed: Any) -> None:
         if engine.zero_optimization() and engine.basic_optimizer is not None:  # A reference model has no optimizer.
             _recorder().observe_engine(engine)
 
-    wrap(deepspeed.DeepSpeedEngine, "__init__", init_and_observe)
+    wrap(deepspeed.DeepSpeedEngine, listed_attribute("DeepSpeedEngine.__init__"), init_and_observe)
 
 
 @cache

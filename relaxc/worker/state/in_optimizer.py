@@ -19,6 +19,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from relaxc.base.patches import patch
 from relaxc.base.torch_compat.objects import STATE_DICT_HOOKS, all_parameters
 from relaxc.model.training_objects import parameters_of
 
@@ -149,9 +150,9 @@ def note_loads() -> None:
         if (hook := state_dict_hook_of(optimizer) if KEY in state_dict else _find_hook(optimizer)) is not None:
             hook.note_load(state_dict)
 
-    Optimizer.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
+    patch(Optimizer, "Optimizer.load_state_dict", load_and_note)
     _note_loads_of_subclass(Optimizer)
-    Optimizer.__init_subclass__ = classmethod(_init_subclass)  # type: ignore[method-assign, assignment]
+    patch(Optimizer, "Optimizer.__init_subclass__", classmethod(_init_subclass))
 
 
 def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
@@ -170,7 +171,7 @@ def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
             state_dict_hook_of(optimizer).note_load(state_dict)
         return result
 
-    owner.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
+    patch(owner, "Optimizer.load_state_dict", load_and_note)
 
 
 def _init_subclass(owner: type[Optimizer], /, **kwargs: Any) -> None:
