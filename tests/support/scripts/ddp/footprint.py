@@ -42,7 +42,9 @@ def audit(event: str, args: tuple[Any, ...]) -> None:
         written_variables.add(os.fsdecode(args[0]))
     elif event == "resource.setrlimit" and is_called_by_relaxc():
         events.add(LIMITS[args[0]])
-    elif event in ("sys.addaudithook", "sys.settrace", "sys.setprofile", "os.chdir") and is_called_by_relaxc():
+    elif (
+        event in ("sys.addaudithook", "sys.settrace", "sys.setprofile", "os.chdir", "os.fork") and is_called_by_relaxc()
+    ):
         events.add(event)
     elif event == "open" and re.match(r"/proc/\d", str(args[0])) and is_called_by_relaxc():
         events.add("reads of other processes")
