@@ -97,6 +97,12 @@ def test_scalars_that_predicates_depend_on_are_part_of_control() -> None:
     ]
 
 
+def test_a_period_within_an_after_cant_read_a_let_from_outside() -> None:
+    with pytest.raises(SpecError) as error:
+        body(algorithm("step  let n = t + 1  after 2 { every n { a += weight } }", "state a = 0"))
+    assert error.value.diagnostics[0].code == "RX0342"
+
+
 def test_at_most_64_paths() -> None:
     everies = " ".join(f"every {n} {{ a += weight }}" for n in range(2, 9))
     with pytest.raises(SpecError) as error:
