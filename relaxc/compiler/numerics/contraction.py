@@ -8,6 +8,7 @@ result, because samples and rounding are fixed.
 
 from __future__ import annotations
 
+import math
 from functools import cache, lru_cache
 from math import exp, isfinite
 from typing import TYPE_CHECKING, Any
@@ -66,6 +67,13 @@ def is_scale_invariant(codec: Codec) -> bool:
     sample[: sample.size // 8] = 0
     decoded = _round_trip(codec, sample)
     return all((_round_trip(codec, sample * scale) / scale == decoded).all() for scale in LOSS_SCALES)
+
+
+@lru_cache(maxsize=256)
+def hides_overflows(codec: Codec) -> bool:
+    """Whether a sample of Inf or of NaN decodes to finite values, as it may if all fields are integers."""
+    samples = (_shortened(codec, heavy_tailed_sample()) * factor for factor in (math.inf, math.nan))
+    return any((abs(_round_trip(codec, sample)) < math.inf).all() for sample in samples)
 
 
 @cache

@@ -19,6 +19,16 @@ CODECS = {
     "a square root": "send root: bf16 = sign(x) * sqrt(abs(x))  receive = root * abs(root)",
 }
 """Codecs that aren't scale-invariant."""
+BLOCK_EXPONENT = """
+codec own() {
+  per block(32)
+  send e: int(8) = logb(max(abs(x))) - 6
+  send v: int(8) = round(x / 2 ^ e)
+  receive = v * 2 ^ e
+}
+relax gradients { compress = own }
+"""
+"""A spec whose codec is scale-invariant, but has no field that can hold NaN."""
 
 
 def train(rank: int, spec: str, has_scaler: bool, overflow_at: int = -1) -> tuple[list[torch.Tensor], list[float]]:
@@ -58,12 +68,13 @@ def test_a_grad_scaler_changes_no_bit_with_a_users_codec(pool: Pool, codec: str)
     pool.run(compare, WORKERS, spec, "ab")
 
 
-def scales_around_an_overflow(rank: int, _workers: int) -> list[float]:
-    return train(rank, "majority_vote", has_scaler=True, overflow_at=1)[1][:3]
+def scales_around_an_overflow(rank: int, _workers: int, spec: str) -> list[float]:
+    return train(rank, spec, has_scaler=True, overflow_at=1)[1][:3]
 
 
-def test_all_workers_see_an_overflow_that_their_codec_hides(pool: Pool) -> None:
-    assert pool.run(scales_around_an_overflow, WORKERS) == [[65536, 32768, 32768]] * WORKERS
+@pytest.mark.parametrize("spec", ["majority_vote", pytest.param(BLOCK_EXPONENT, id="own", marks=pytest.mark.slow)])
+def test_all_workers_see_an_overflow_that_their_codec_hides(pool: Pool, spec: str) -> None:
+    assert pool.run(scales_around_an_overflow, WORKERS, spec) == [[65536, 32768, 32768]] * WORKERS
 
 
 def step_with_signs(rank: int, _workers: int, dtype: torch.dtype, passes_scaler: bool) -> None:
