@@ -65,7 +65,7 @@ def statements() -> str:
 def patches() -> str:
     """Return the table of lasting changes, with a section for each condition."""
     intro = (
-        "relaxc patches torch, so that a script needs no change. This page lists each change that lasts in a training "
+        "relaxc patches torch, so that a script needs no change. This page lists each lasting change to a training "
         "process, except for the hooks on your own model, optimizer, scaler or engine. `import relaxc` alone changes "
         "nothing. The *wrapper* is `relaxc.DistributedDataParallel`, and a `*` in a name stands for any text."
     )

@@ -91,7 +91,7 @@ class Plan:
                 results are bitwise identical, so workers may differ in this option. It has no effect for a model on the
                 CPU. If a device can't run the kernels, or they fail their self-test on it, the worker warns and falls
                 back to offloading.
-            sample: An example input of the model, as for `relaxc.compile`. The model runs it once, and the buckets
+            sample: An example input of the model, as for `relaxc.compile`. The model runs once on it, and the buckets
                 are ordered by the FX graph. If tracing fails, or the traces differ between workers, the buckets follow
                 the order of the gradients in the first steps.
             worker_per: What counts as one worker in a multi-host run. "host" makes the communication hierarchical: the

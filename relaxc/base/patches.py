@@ -5,7 +5,7 @@
 
 from fnmatch import fnmatchcase
 
-PLAN = "With a compiled or loaded plan, and in the cases of the next section"
+PLAN = "With a plan or an imported wrapper, and under `relaxc run` and `relaxc predict`"
 WRAPPER = "After the import of relaxc's wrapper, and under `relaxc run` and `relaxc predict`"
 COMMAND = "Under `relaxc run` and `relaxc predict`"
 RUN = "Under `relaxc run`"
@@ -24,7 +24,7 @@ ZERO_PREDICT = "With DeepSpeed under `relaxc predict`"
 
 CHANGES = (
     (PLAN, "Optimizer.load_state_dict", "Keeps a plan's loaded state, since torch has no global hook for loads."),
-    (PLAN, "Optimizer.__init_subclass__", "Patches `load_state_dict` of each subclass, which may not call torch's."),
+    (PLAN, "Optimizer.__init_subclass__", "Patches each subclass's `load_state_dict`, which may bypass torch's."),
     (WRAPPER, "Optimizer.__init__", "Records each new optimizer, since a script doesn't pass it to DDP."),
     (WRAPPER, "Optimizer.__setstate__", "Records each copied or unpickled optimizer."),
     (WRAPPER, "GradScaler.__init__", "Records each new scaler, since a script doesn't pass it to DDP."),
@@ -40,17 +40,17 @@ CHANGES = (
     (RUN, "FSDPState.init", "Records the sharded modules, since FSDP2 has no wrapper."),
     (RUN, "FSDPModule.__call__", "Attaches the plan, and observes each forward pass."),
     (RUN, "fsdp.register_fsdp_forward_method", "Observes the registered method as a forward pass."),
-    (RUN, "_dedup_save_plans.dedup_save_plans", "Takes a distributed checkpoint from one replica, if replicas differ."),
+    (RUN, "_dedup_save_plans.dedup_save_plans", "Saves a distributed checkpoint from one replica, if replicas differ."),
     (RUN, "RELAXC_RUN_MARKER", "Is removed from the environment, to record that `relaxc run` has taken effect."),
-    (PLAN_OR_TRAINING, "fork handlers", "Keep a child, such as a data loader, from using its parent's connections."),
+    (PLAN_OR_TRAINING, "fork handlers", "Keep a forked process, such as a data loader, off relaxc's connections."),
     (WORKERS, "GLOO_SOCKET_IFNAME", "Names the interface that leads to the other hosts, unless you have set it."),
     (WORKERS, "exit handlers", "Deliver the last messages, leave an elastic run, and print the run summary."),
-    (WORKERS, "threads", "Exchange messages, and detect failures. Those of Gloo get the policy `SCHED_BATCH`."),
+    (WORKERS, "threads", "Exchange messages, and detect failures. Gloo's threads get the policy `SCHED_BATCH`."),
     (ATTACHED, "RLIMIT_NOFILE", "Raises the soft limit of open files, to make room for relaxc's sockets."),
     (NAMED, "global optimizer pre-hook", "Notices the step of an optimizer that the plan doesn't know yet."),
-    (NAMED, "GradScaler.step", "Refuses an unknown scaler, if the spec must see overflows. Scalers have no hooks."),
+    (NAMED, "GradScaler.step", "Refuses a scaler that the plan needs but doesn't know. Scalers have no hooks."),
     (NAMED, "GradScaler.unscale_", "Refuses such a scaler before it changes the gradients."),
-    (ELASTIC, "SIGTERM", "Lets the worker leave the run before it ends, unless the script has its own handler."),
+    (ELASTIC, "SIGTERM", "Lets the worker leave the run before exiting, unless the script has its own handler."),
     (FSDP, "global optimizer pre-hook", "Attaches the plan before a step with a closure, and compares the replicas."),
     (FSDP_SHARDS, "FSDPState._lazy_init", "Makes the replicas equal before the first pass."),
     (FSDP_SHARDS, "Optimizer.load_state_dict", "Moves a loaded state from the script's mesh to the new mesh."),
@@ -70,7 +70,7 @@ CHANGES = (
 
 
 def listed_attribute(target: str) -> str:
-    """Return the attribute's name in a target of CHANGES, such as "step" for "GradScaler.step"."""
+    """Return the attribute's name, such as "step" for "GradScaler.step". CHANGES must list the target."""
     assert any(fnmatchcase(target, listed) for _, listed, _ in CHANGES), f"add {target} to CHANGES in {__name__}"
     return target.rpartition(".")[2]
 

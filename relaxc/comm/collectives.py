@@ -136,14 +136,14 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
 
 
 def broadcast_model(model: nn.Module, groups: ProcessGroups, keeps_buffers: bool = False) -> None:
-    """Replace all parameters and buffers by their values on rank 0. Only tensors that differ are sent. Collective."""
+    """Broadcast rank 0's parameters, and its buffers unless `keeps_buffers`. Equal tensors aren't sent. Collective."""
     tensors = tensors_of(model, keeps_buffers)
     sums = torch.stack(groups.gather_tensors(checksums(tensors)))
     broadcast(list(compress(tensors, (sums != sums[0]).any(0).tolist())), 0, groups)
 
 
 def tensors_of(model: nn.Module, without_buffers: bool) -> list[torch.Tensor]:
-    """Return the plain tensors that hold all parameters, or this rank's parts of them, and all buffers."""
+    """Return the plain tensors that hold all parameters, or this rank's parts of them, and optionally the buffers."""
     buffers = () if without_buffers else model.buffers()
     return [part for tensor in (*all_parameters(model), *buffers) for part in plain_parts(tensor)]
 

@@ -124,6 +124,6 @@ def _note_new_objects(owner: type, owner_name: str, name: str) -> None:
 
 
 note_loads()
-for _name in ("__init__", "__setstate__"):  # The second method makes copies and unpickled objects.
+for _name in ("__init__", "__setstate__"):  # Copying and unpickling call `__setstate__`.
     _note_new_objects(Optimizer, "Optimizer", _name)
     _note_new_objects(GradScaler, "GradScaler", _name)

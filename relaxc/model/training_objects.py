@@ -47,7 +47,7 @@ class TrainingObjects:
 
     @property
     def has_model(self) -> bool:
-        """Whether the plan is attached to a model, and doesn't only average given tensors."""
+        """Whether the plan is attached to a model, instead of only averaging given tensors."""
         return bool(self.optimizers or self.trained)
 
     @property

@@ -47,7 +47,7 @@ class Stack(NamedTuple):
 
 
 def measures_norms(exchange: int) -> bool:
-    """Whether an exchange measures the norms. Exchange 1 does, since exchange 0 scales only rows or only columns."""
+    """Whether an exchange measures the norms. The first two do, since each can scale rows or columns, but not both."""
     return exchange % PERIOD == 0 or exchange == 1
 
 

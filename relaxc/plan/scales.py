@@ -5,8 +5,8 @@ its gap is at least the value of `equilibrate`. Each measurement proposes a scal
 the largest power of two that exceeds neither its gap nor 2^LARGEST_EXPONENT. For other rows, it is 1. A row gets the
 smaller of its last two proposals. The same holds for columns.
 
-A row and a column may be weak because of the same elements, which must not be scaled twice. So the norm of a row
-includes the scales of the columns, and vice versa, and a measurement raises the scales of only one side of a matrix.
+A row and a column may be weak because of the same elements, which must not be scaled twice. So rows are measured
+with the column scales applied, and vice versa. A measurement raises either row scales or column scales, never both.
 
 Workers with different scales would get different means. So all workers start from the same norms, and this module uses
 only operations that give the same bits on each machine.
@@ -69,7 +69,7 @@ class Scales:
         return changes.astype(bool)
 
     def _postponed(self, rises: Lines) -> Lines:
-        """Return the rising lines of the side whose exponents rise less on average. In a tie, these are the columns."""
+        """Return the lines whose rise must wait: those of the side with the smaller mean rise, or columns in a tie."""
         rows, columns = np.hsplit(rises, [self.stack.measured_rows])
         rows_wait = rows.sum(1, keepdims=True) * self.stack.columns < columns.sum(1, keepdims=True) * self.stack.rows
         return np.hstack([(rows > 0) & rows_wait, (columns > 0) & ~rows_wait])

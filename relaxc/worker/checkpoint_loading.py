@@ -8,7 +8,7 @@ In the first training forward pass after the model or an optimizer was loaded, t
     a rank has the entry of another rank   It continues as a copy of that rank. All residuals are cleared.
     a rank has no entry that fits          The plan restarts from the average of the weights in the models.
 
-A plan without a final trace first takes the roles of the saved run.
+A plan whose trace is missing or provisional first takes the roles of the saved run.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Removes the loss scale from the gradients whose codec is not scale-invariant, for the time of their exchange.
+"""Removes the loss scale from the gradients whose codec is not scale-invariant, during their exchange.
 
 For example, `signs` decodes to 1 or -1 at any loss scale, and a GradScaler would then divide these signs by its scale.
-Such a codec may also decode Inf and NaN to finite values, so the workers send their overflows in a separate message.
+Such a codec may also decode Inf and NaN to finite values, so the workers report overflows in a separate message.
 """
 
 from __future__ import annotations

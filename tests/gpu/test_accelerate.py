@@ -23,5 +23,5 @@ def test_the_script_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode
     output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
     served = re.findall(r"has passed, and plans have served (\d+)", output)
     assert len(served) == 2, output
-    # Each model of this script makes only one exchange, and automatic mode begins without a plan.
+    # Each model of test_ddp_comm_hook makes only one exchange, and automatic mode begins without a plan.
     assert "0" not in served or (mode, script) == ("automatic", "test_ddp_comm_hook"), output

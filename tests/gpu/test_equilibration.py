@@ -14,7 +14,7 @@ from weak_rows import SPEC, WITHOUT_SCALES
 
 
 def compare_with_cpu(rank: int, _workers: int, hosts: str, way: str) -> None:
-    """The first two steps measure, and drop residuals. The third one has the scales of both sides."""
+    """The first two steps measure, and drop residuals. The third one scales both rows and columns."""
     device = gpu.use_device(rank)
     options = {"offload": rank == 1} if way == "one rank offloads" else {"transport": way}
     with on_host(hosts, rank):

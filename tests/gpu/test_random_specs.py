@@ -1,4 +1,4 @@
-"""Fixed cases of the fuzzer on the mock GPU, whose operators have the bits of a CPU. `make fuzz-gpu` tries new ones."""
+"""Fixed cases of the fuzzer on the mock GPU, whose operators match a CPU bitwise. `make fuzz-gpu` tries new ones."""
 
 from __future__ import annotations
 

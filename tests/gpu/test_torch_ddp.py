@@ -39,13 +39,13 @@ DIFFERENCES = [
     ("static_graph_nested_types", [NAMED], "RX0403: the model is wrapped by DistributedDataParallel"),
     # The private `_get_ddp_logging_data()` doesn't name the script's hook, since DDP calls only relaxc's hook.
     ("comm_hook_logging", BOTH, "None is not allreduce_hook"),
-    # This test of the private `_set_ddp_sink_clone()` forbids each `clone` in the step in which a plan connects.
+    # This test of the private `_set_ddp_sink_clone()` forbids `clone`, which a plan calls when it connects.
     ("sink_noclone", BOTH, "clone encountered"),
 ]
 """The tests that must fail: a pattern of their names, their modes, and a part of the error."""
 
-OF_DDP = "ddp|DistributedDataParallel|no_sync|static_graph|unused|hook|localSGD|grads|grad_is_view|stateless|detect"
-OF_DDP += "|verify_model|different_graph"
+SELECTED = "ddp|DistributedDataParallel|no_sync|static_graph|unused|hook|localSGD|grads|grad_is_view|stateless|detect"
+SELECTED += "|verify_model|different_graph"
 LEFT_OUT = [
     "SyncBatchNorm|sync_bn|with_amp|profiling",  # The mock GPU lacks their operators, and the profiler.
     "update_process_group",  # They need four ranks.
@@ -63,14 +63,14 @@ def names_of_tests() -> list[str]:
     source = Path(torch.__file__).parent / "testing/_internal/distributed/distributed_test.py"
     names = re.findall(r"^ {8}def (test_\w+)\(", source.read_text(), re.MULTILINE)
     assert "test_ddp_inference" in names
-    return sorted({name for name in names if re.search(OF_DDP, name) and not re.search("|".join(LEFT_OUT), name)})
+    return sorted({name for name in names if re.search(SELECTED, name) and not re.search("|".join(LEFT_OUT), name)})
 
 
 @pytest.fixture(scope="module")
 def pools() -> Iterator[dict[str, Pool]]:
-    """Workers for each backend, which torch's module reads once. No other test uses them, since the patches stay."""
-    with closing(Pool()) as of_nccl, closing(Pool()) as of_gloo:
-        yield {"nccl": of_nccl, "gloo": of_gloo}
+    """One pool per backend, since torch's tests read BACKEND once. The workers stay patched, so they aren't shared."""
+    with closing(Pool()) as nccl_pool, closing(Pool()) as gloo_pool:
+        yield {"nccl": nccl_pool, "gloo": gloo_pool}
 
 
 @cache

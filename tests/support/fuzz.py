@@ -8,8 +8,8 @@ The stages:
 
     text      a damaged spec must compile or get a diagnostic
     source    a random spec must give C++ and CUDA source
-    paths     its optimized paths must give the interpreter's bits in numpy
-    workers   real workers must give these bits too, also after a resume
+    paths     its optimized paths must match the interpreter bitwise, in numpy
+    workers   real workers must match it too, also after a resume
 
 Under tests/gpu/run.py, the workers train on the mock GPU.
 """
@@ -50,7 +50,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=600, help="the time for all stages")
     parser.add_argument("--count", type=int, default=10**9, help="the largest number of seeds for each stage")
     parser.add_argument("--max-faults", type=int, default=5, help="the number of faults that ends a stage")
-    parser.add_argument("--shrink", type=float, default=120, help="the seconds for making one failing case small")
+    parser.add_argument("--shrink", type=float, default=120, help="the seconds for shrinking one failing case")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "fuzz", help="the folder for failing cases")
     return parser.parse_args()
 
@@ -94,7 +94,7 @@ def save_and_print(case: Case, stage: str, path: Path) -> None:
 def prepare_process() -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(Path(__file__).parent)])  # for the pool's fork server
     os.environ.setdefault(OPTIMIZE, "0")
-    torch.set_num_threads(1)  # The workers have one thread too, which gives equal bits in functions of matrices.
+    torch.set_num_threads(1)  # The workers have one thread too, so matrix functions round alike.
     warnings.simplefilter("ignore", RuntimeWarning)  # numpy warns of each overflow.
     gc.freeze()  # Collections then skip the objects of torch's modules.
     gc.set_threshold(200_000)

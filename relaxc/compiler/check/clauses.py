@@ -136,13 +136,13 @@ def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
 
 MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
 NO_TOPOLOGY = "only a mix of weights has a topology; this statement takes the mean over all workers"
-NO_ADAM = dict.fromkeys(("warmup", "b1", "b2", "eps"), "it belongs to `relax momentum`, which replaces your optimizer")
+FOR_ADAM = dict.fromkeys(("warmup", "b1", "b2", "eps"), "it belongs to `relax momentum`, which replaces your optimizer")
 BUILTIN_STATEMENTS = {
     "gradients": BuiltinStatement(
         {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
          "route": "route", "equilibrate": "equilibrate"},
         _gradients,
-        {"topology": NO_TOPOLOGY, **NO_ADAM},
+        {"topology": NO_TOPOLOGY, **FOR_ADAM},
         switches={"compensate": Switch(("auto", "none"), _without_delay)},
         implied_clauses=_implied_by_width,
     ),
@@ -150,14 +150,14 @@ BUILTIN_STATEMENTS = {
         {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
         lambda clauses, names: WeightClauses(clauses, names).algorithm(),
         {"route": "weights are sent to the neighbours in `topology`",
-         "feedback": "the algorithm corrects the compression error itself", **NO_ADAM},
+         "feedback": "the algorithm corrects the compression error itself", **FOR_ADAM},
         implied_clauses=lambda clauses, names: WeightClauses(clauses, names).implied(),
     ),
     "updates": BuiltinStatement(
         {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
          "delay": "late", "feedback": "feedback", "route": "route"},
         _updates,
-        {"topology": NO_TOPOLOGY, **NO_ADAM},
+        {"topology": NO_TOPOLOGY, **FOR_ADAM},
         ranges={"rate": Interval(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
                               open_=True),
                 "momentum": MOMENTUM,

@@ -228,7 +228,7 @@ class Builder:
     indices: dict[Value, int] = field(default_factory=dict)
 
     def add(self, op: str, *arguments: int, detail: float | None = None, per_element: bool = False) -> int:
-        if op in BLOCKWISE and not self.values[arguments[0]].per_element:  # These need an array, even for `x ^ 0`.
+        if op in BLOCKWISE and not self.values[arguments[0]].per_element:  # Broadcast a scalar, such as `x ^ 0`.
             arguments = (self.add("mul", arguments[0], self.constant(1), per_element=True),)
         operands = [self.values[a] for a in arguments]
         stage = max((v.stage for v in operands), default=0)

@@ -27,7 +27,7 @@ DIGITS = 3
 SCALES = (2.0**-10, 1.0, 2.0**10)
 """The factors by which a sample is scaled. Most codecs adapt to the values of a block, so the factor doesn't matter."""
 LOSS_SCALES = tuple(2.0**exponent for exponent in (-36, -25, -12, 11, 24, 35))
-"""The factors of `is_scale_invariant`. With them, the sample covers the magnitudes of scaled and unscaled gradients."""
+"""The factors that `is_scale_invariant` tries. They cover the magnitudes of scaled and unscaled gradients."""
 LOG_DEVIATION = 0.65
 """The standard deviation of the logarithm of the factors that give the sample heavy tails. With this value, the
 relative squared error of 1bit is about the same for the sample as for the gradients of distilgpt2 (0.58)."""

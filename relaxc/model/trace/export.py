@@ -19,7 +19,7 @@ from relaxc.plan.manifest import ModelTrace
 
 
 def trace_exported(model: nn.Module, sample: Sample) -> ModelTrace:
-    """Export the model's FX graph, and read it as a pass of training is read.
+    """Export the model's FX graph, run it, and trace this pass.
 
     The graph runs on fake tensors. Autograd then shows which operations have a gradient, under the same names as in
     training. If the export fails, the trace's `failure` says why.

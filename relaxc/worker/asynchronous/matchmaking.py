@@ -17,7 +17,7 @@ Any ready peer (`ready_pairs`). Each worker has a key `pair/EXCHANGE/RANK` with 
 Of two waiting neighbours, the one in the later round claims the other one, with two atomic compare-and-set operations.
 In a tie, the higher rank claims. For example, rank 0 has `wait:4` and rank 1 has `wait:7`. Rank 1 changes its own key
 to `busy:7`, and then the key of rank 0 to `met:1:7:0`. Both ranks then set their keys to `idle`, and exchange.
-So the worker with more pairings pays for the claim. A worker near the store still pairs more often, as it polls faster.
+So a claim's round trips delay the worker that is ahead. A worker near the store polls faster, and pairs more often.
 
 A poll reads only a few random neighbours, so its cost doesn't grow with the workers. If only two workers wait, a random
 sample rarely has the other one. So each further poll first tries the rank in the key `waiter/EXCHANGE`, which the

@@ -95,7 +95,7 @@ def first_with_other_roles(
 
 
 def with_saved_roles(trace: ModelTrace | None, layout: Layout) -> ModelTrace | None:
-    """Give `trace` the saved roles if it has no final roles, since they are more reliable than a guess."""
+    """Give `trace` the saved roles, which are more reliable than a guess, if its own are missing or provisional."""
     if not layout or (trace is not None and trace.roles and not trace.is_provisional):
         return trace
     return msgspec.structs.replace(trace or NO_SAMPLE, roles={p.name: p.roles for p in layout})

@@ -1,4 +1,4 @@
-"""Runs the test script of accelerate's wheel that the variable SCRIPT names, and counts the exchanges with a plan."""
+"""Runs one of accelerate's test scripts, named by $SCRIPT, and counts the exchanges that use a plan."""
 
 import importlib
 import os

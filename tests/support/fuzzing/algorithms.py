@@ -11,7 +11,7 @@ MAX_BLOCKS, MAX_EXCHANGES = 3, 3
 
 
 class AlgorithmWriter(ExpressionWriter):
-    """Writes one algorithm. `around` is the kinds of the blocks that enclose a statement."""
+    """Writes one algorithm. `around` lists the kinds of the blocks that enclose a statement."""
 
     def __init__(self, draws: Draws, loop: Loop) -> None:
         super().__init__(draws, loop)
@@ -30,8 +30,8 @@ class AlgorithmWriter(ExpressionWriter):
         if draws.has("grad"):
             lines += self.statements(draws.randint(1, 3))
         self.is_after_backward = True
-        most = 3 if len(draws.features) > 3 else 7  # A program with few features is cheap, so it may be long.
-        lines += self.statements(draws.randint(0, most - 1)) + self.step() + self.statements(draws.randint(1, most))
+        limit = 3 if len(draws.features) > 3 else 7  # A program with few features is cheap, so it may be long.
+        lines += self.statements(draws.randint(0, limit - 1)) + self.step() + self.statements(draws.randint(1, limit))
         lines += self.observations()
         return [*lines, f"weight = {self.mean('weight')}"] if draws.chance(0.2) else lines
 

@@ -62,7 +62,7 @@ def random_loop(draws: Draws) -> Loop:
 
 
 def with_defined_result(loop: Loop, spec: str) -> Loop:
-    """Remove the habits for which the documentation doesn't promise the interpreter's bits."""
+    """Turn off the loop's habits with which this spec need not match the interpreter bitwise."""
     if "async" in spec:  # A checkpoint and `consensus()` end the asynchronous rounds.
         loop = replace(loop, resume=0, evaluates=False, hosts=False)
     if re.search(r"modulo|near|relax weights.*(pairs|shift|peer|shuffled).*8bit", spec):  # Each process must decode.

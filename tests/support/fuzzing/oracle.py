@@ -1,4 +1,4 @@
-"""Computes with the interpreter the weights that real workers must have."""
+"""Runs the interpreter to get the weights that real workers must have."""
 
 from __future__ import annotations
 
@@ -70,19 +70,19 @@ class Oracle(Interpreter):
         return tensor.tensor_split(2)[self.shard] if self.case.loop.sharded else tensor
 
     def follow(self, seen: Sequence[Step]) -> None:
-        """Run the iteration of which `seen` has each worker's record."""
+        """Run one iteration. `seen` has each real worker's record of it."""
         self.seen = seen
         self.optimizer.set_rates(self.iteration)
         given = [[gradient(self.case.loop, p, w, self.iteration) for p in self.case.parameters] for w in self.everyone]
-        self.is_corrupt = not all(each is None or each.isfinite().all() for row in given for each in row)
+        self.has_bad_input = not all(each is None or each.isfinite().all() for row in given for each in row)
         self.iterate([[None if each is None else flat(self.part_of(each)) for each in row] for row in given])
 
     def _run_parameter(self, scope: Scope) -> Iterator[None]:
         run, index = super()._run_parameter(scope), scope.parameter.index
         next(run)  # runs until backward() returns
-        self.has_seen_non_finite |= self.is_corrupt or not np.isfinite(scope.grad).all()
+        self.has_seen_non_finite |= self.has_bad_input or not np.isfinite(scope.grad).all()
         for worker, seen in enumerate(self.seen):
-            if seen.is_skipped[index] or (self.is_corrupt and seen.is_zero[index]):
+            if seen.is_skipped[index] or (self.has_bad_input and seen.is_zero[index]):
                 scope.grad[worker] = scope.tensor(0.0)
                 scope.has_gradient[worker] &= not seen.is_skipped[index]
         yield from run

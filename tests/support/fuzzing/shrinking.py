@@ -12,7 +12,7 @@ from fuzzing.case import Case, Loop
 
 
 def shrink(case: Case, fails: Callable[[Case], bool], seconds: float) -> Case:
-    """Return the smallest case that `fails` which is found within about `seconds`."""
+    """Search for about `seconds`, and return the smallest case that still `fails`."""
     end, previous = time.monotonic() + seconds, None
     while case != previous:
         previous, position = case, 0

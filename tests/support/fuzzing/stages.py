@@ -27,7 +27,7 @@ from relaxc.compiler.syntax.diagnostics import SpecError
 Stage = Callable[[Case], object]
 OK, REFUSED = "ok", "refused"
 RANDOM_CODECS = r"dither|stochastic|chosen|natural|ternary|qsgd|randomk|modulo|relax weights.*8bit"
-"""The random numbers of these codecs depend on the position of a shard, and the interpreter knows only the first one."""
+"""The random numbers of these codecs depend on a shard's position, so the interpreter matches only shard 0."""
 
 
 class Fault(AssertionError):
@@ -40,7 +40,7 @@ class Refusal(Exception):
 
 class Verdict(NamedTuple):
     kind: str
-    """OK, REFUSED, or a text that is equal for faults that probably have the same cause."""
+    """OK, REFUSED, or a fault's signature. Equal signatures suggest the same cause."""
     details: str = ""
 
     @property
@@ -105,7 +105,7 @@ def workers(pool: Pool, device_type: str, case: Case) -> None:
 
 
 def train(*arguments: Any) -> training.Outcome:
-    """Call `training.train`. The pool loads this file under another name, and classes from it couldn't be unpickled."""
+    """Call `training.train`. The pool renames its function's module, which would break pickling of `Outcome`."""
     return training.train(*arguments)
 
 

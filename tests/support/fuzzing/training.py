@@ -159,7 +159,7 @@ class Training:
         return [bool(is_bad[index % count :: count].any()) for index in range(len(is_bad))]
 
     def backward(self, step: int) -> None:
-        """Give the worker its gradients. One pass of one process has them all, so that their mean is exact."""
+        """Give the worker its gradients in one pass of one process. The others add zeros, so the mean is exact."""
         processes = self.loop.processes_per_worker
         worker, local_rank = divmod(self.rank, processes)
         given = [gradient(self.loop, parameter, worker, step) for parameter in self.case.parameters]
