@@ -29,7 +29,7 @@ SPECS = st.one_of(
     st.builds(FORM, st.sampled_from(CODECS[:-1]), st.just("capped"), st.just("auto"), st.integers(0, 2)),
     st.builds(FORM, st.sampled_from(SELECTING), FEEDBACKS, st.sampled_from(["auto", "gather"]), st.integers(0, 2)),
 )
-MAX_REFUSED_FRACTION = 0.2
+MAX_REFUSED_FRACTION = 0.1
 SIZES = st.lists(st.integers(0, 60), min_size=1, max_size=3)
 
 

@@ -42,7 +42,7 @@ class AlgorithmWriter(ExpressionWriter):
         draws = self.draws
         name, kind = draws.new_name("s"), self.kind()
         if kind in (NUMBER, SCALAR):
-            first = draws.constant() if kind == NUMBER else self.scalar(0)
+            first = draws.constant()
         else:
             first = draws.pick("", "0 * ") + self.tensor_leaf(kind)
         self.names[name] = kind
