@@ -29,7 +29,7 @@ class UnscaledGradients:
             return
         if gradient.dtype == torch.float16:
             message = "the spec's codec needs gradients without the loss scale, and these would underflow in float16"
-            raise ExchangeError("RX0614", message, "train in bfloat16, or use a scale-invariant codec such as 8bit")
+            raise ExchangeError("RX0614", message, "train in bfloat16, or use a codec such as 8bit")
         self._is_finite[self._positions[index]] = gradient.isfinite().all()
         gradient.div_(self._connection.gradients.scale)
 
