@@ -134,3 +134,21 @@ def with_uneven_start(rank: int, _workers: int, way: str) -> None:
 @pytest.mark.parametrize("way", ["an error", "no batch"])
 def test_the_ranks_need_not_make_the_same_forward_passes(pool: Pool, way: str) -> None:
     pool.run(with_uneven_start, 2, way)
+
+
+def with_max_norm(rank: int, _workers: int, per_host: int) -> list[torch.Tensor]:
+    table, norm = nn.Embedding(4, 8, max_norm=0.5), nn.BatchNorm1d(8)
+    net = HeadFirst(lambda m, h: m.head(m.norm(h * m.table(torch.tensor(rank // per_host)))), table=table, norm=norm)
+    spec = f"relax gradients for output {{ compress = 8bit }}\n{FAMILIES['diloco']}"
+    with patch.dict(os.environ, RELAXC_HOST=f"host{rank // per_host}"):
+        # With these options, the workers connect again in the middle of backward().
+        model, optimizer = wrap(net, spec, find_unused_parameters=True, bucket_cap_mb=1e-5)
+        train(model, optimizer, steps=4)
+    model.detach()
+    return loops.weights(model)
+
+
+@pytest.mark.parametrize("per_host", [1, 2])
+def test_a_round_ends_with_equal_weights_although_the_first_pass_has_changed_them(pool: Pool, per_host: int) -> None:
+    first, *_, last = pool.run(with_max_norm, 2 * per_host, per_host)
+    loops.same(first, last)
