@@ -10,6 +10,7 @@ import torch
 from role_models import ARCHITECTURES, TOKENS, Architecture
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from relaxc.model.trace.export import trace_exported
 from relaxc.model.trace.graph import Sample, as_sample
@@ -136,6 +137,10 @@ GUESSES: dict[str, tuple[Callable[[Any, torch.Tensor], Any], str, str, str, str]
     "a product with the batch": (lambda p, x: x @ p.m @ p.n @ x.T, "", "output", "n", "n"),
     "a fused head": (lambda p, x: Kernel.apply(x @ p.m, p.n), "", "output", "n", ""),
     "a frozen fused head": (lambda p, x: Kernel.apply(x @ p.m, p.n), "n", "output", "", "m"),
+    "a hidden frozen head": (lambda p, x: checkpoint(p.n.mm, p.m @ x.T, use_reentrant=True), "n", "output", "m", "m"),
+    "a penalty on a weight": (lambda p, x: (x @ p.m @ p.n).sum() + p.m.norm(), "", "embedding", "", ""),
+    "a penalty on all weights": (lambda p, x: (x @ p.m @ p.n).sum() + (p.m.norm() + p.n.norm()), "", "output", "n", ""),
+    "a batch of one": (lambda p, x: (x[None] + p.m[None, :2]) @ p.n, "", "embedding", "m", ""),
     "an opaque model": (lambda p, x: Kernel.apply(x, p.m, p.n), "", "output", "", "mn"),
     "an opaque table": (lambda p, x: Kernel.apply(x, p.m) @ p.n, "", "embedding", "", "m"),
     "a norm of the batch": (lambda p, x: normalized(x) * p.v, "ws", "norm", "", "v"),
@@ -151,6 +156,13 @@ def test_a_role_is_right_or_marked_as_a_guess(case: str) -> None:
         model.get_parameter(name).requires_grad_(False)
     trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
     assert ["".join(n for n in of if role in of[n]) for of in (roles_of(model, trace), trace.guessed)] == wanted
+
+
+def test_a_tied_head_that_the_pass_does_not_show_is_a_guess() -> None:
+    model: Any = nn.Sequential(nn.Embedding(4, 8), nn.LayerNorm(8), nn.Linear(8, 4, bias=False))
+    model[2].weight = model[0].weight
+    model.forward = lambda tokens: checkpoint(model[2], model[:2](tokens), use_reentrant=True)
+    assert trace_model(model, lambda: Sample((torch.arange(2),))).guessed == {"0.weight": ("output",)}
 
 
 ORIENTATIONS: dict[str, Callable[[Any, torch.Tensor], Any]] = {
