@@ -105,3 +105,17 @@ def of_a_model_that_ends_with_a_norm(_rank: int, _workers: int) -> list[str]:
 
 def test_the_warning_says_if_the_guess_finds_no_output_layer(pool: Pool) -> None:
     assert "The guess gives this role to no parameter." in pool.run(of_a_model_that_ends_with_a_norm, 2)[0][-1]
+
+
+def of_a_model_that_names_its_head(_rank: int, _workers: int) -> None:
+    model: Any = HeadFirst(FORWARDS["plain"])
+    model.get_output_embeddings = lambda: model.head
+    with warned() as lines:
+        attached = loops.plan(BY_OUTPUT).attach(model, optimizer := loops.sgd(model))
+        assert [p.name for p in attached._worker.parameters.parameters if "output" in p.roles] == ["head.weight"]
+        train(model, optimizer, attached)
+    assert not lines, lines
+
+
+def test_a_model_that_names_its_output_layer_needs_no_sample(pool: Pool) -> None:
+    pool.run(of_a_model_that_names_its_head, 2)

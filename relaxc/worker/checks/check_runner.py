@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from relaxc.base.log import warn_once
 from relaxc.model.parameters import is_first_process
-from relaxc.plan.guessed_roles import guess_warnings
+from relaxc.model.trace.module_roles import with_named_outputs
+from relaxc.plan.guessed_roles import NOT_TRACED, guess_warnings
 from relaxc.worker.attach_results import CheckedModel, ConnectedPlan
 from relaxc.worker.checks.loop_misuse import WATCHED_ITERATIONS, StepChecks, first_checks
 from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
@@ -67,7 +68,9 @@ class CheckRunner:
         """Warn of guessed roles. This waits for the first step, since the script may load the roles after attach."""
         manifest, parameters = checked.compiled, checked.parameters
         if is_first_process(self._connection.groups.rank, parameters):
-            for message in guess_warnings(manifest, parameters.parameters, manifest.trace):
+            if (trace := manifest.trace or NOT_TRACED).failure:
+                trace = with_named_outputs(trace, checked.training.model)
+            for message in guess_warnings(manifest, parameters.parameters, trace):
                 warn_once(message)
 
     def state_loaded(self) -> None:
