@@ -152,3 +152,12 @@ def with_max_norm(rank: int, _workers: int, per_host: int) -> list[torch.Tensor]
 def test_a_round_ends_with_equal_weights_although_the_first_pass_has_changed_them(pool: Pool, per_host: int) -> None:
     first, *_, last = pool.run(with_max_norm, 2 * per_host, per_host)
     loops.same(first, last)
+
+
+def without_catch_all(_rank: int, _workers: int) -> None:
+    model, _ = wrap(HeadFirst(lambda m, h: m.head(h)), 'relax gradients for output or bias or "body.*"')
+    loops.refused("RX0401", model.attach)
+
+
+def test_a_plan_that_attaches_before_the_pass_must_cover_the_roles_of_the_classes(pool: Pool) -> None:
+    pool.run(without_catch_all, 2)
