@@ -41,10 +41,7 @@ class AlgorithmWriter(ExpressionWriter):
     def state(self) -> str:
         draws = self.draws
         name, kind = draws.new_name("s"), self.kind()
-        if kind in (NUMBER, SCALAR):
-            first = draws.constant()
-        else:
-            first = draws.pick("", "0 * ") + self.tensor_leaf(kind)
+        first = draws.constant() if kind in (NUMBER, SCALAR) else draws.pick("", "0 * ") + self.tensor_leaf(kind)
         self.names[name] = kind
         self.states.append(name)
         return f"state {name} = {self.maybe_round8(first)}"
