@@ -12,7 +12,7 @@ import torch.distributed as dist
 from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES
-from relaxc.base.torch_compat.callbacks import is_capturing, weak_call
+from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing, weak_call
 from relaxc.base.torch_compat.distributed import default_group
 from relaxc.base.torch_compat.objects import prepend_step_post_hook
 from relaxc.plan.manifest import Manifest
@@ -36,7 +36,8 @@ class ObservedModel:
         if key not in observers:
             observers[key] = Observer(period, device)
         self.observer, self.torch_bytes = observers[key], torch_bytes
-        self.observer.end_step()
+        if current_pass() == NO_PASS or current_pass() != self.observer.last_pass:  # One pass may attach two models.
+            self.observer.end_step()
 
     def begin_exchange(self) -> None:
         pass
@@ -59,6 +60,8 @@ class Observer:
         self._workers = weakref.WeakSet[Worker]()
         self._exchanged = weakref.WeakSet[ObservedModel]()
         """The models that have exchanged in the present step."""
+        self.last_pass = NO_PASS
+        """The backward pass of the last exchange."""
         self._steps, self._span = 0, 1
         self._next_reading = 0
 
@@ -97,6 +100,7 @@ class Observer:
         else:
             self._begin_step(model.torch_bytes)
         self._exchanged.add(model)
+        self.last_pass = current_pass()
         if self._steps >= self._next_reading:
             self.summary.update_bytes()
             self._next_reading = self._steps + int(UNREAD_FRACTION * self._steps)
