@@ -351,9 +351,10 @@ def own_norm(group_of):
 
     def passes(model, step):
         loss_of(model, batch(step)).backward()
-        squares = torch.tensor(sum(p.grad.to_local().norm().item() ** 2 for p in model.parameters()))
+        trained = [p for p in model.parameters() if p.requires_grad]
+        squares = torch.tensor(sum(p.grad.to_local().norm().item() ** 2 for p in trained))
         dist.all_reduce(squares, group=group_of(model.head.weight.device_mesh))
-        ratios.append(squares.item() / sum(p.grad.full_tensor().square().sum().item() for p in model.parameters()))
+        ratios.append(squares.item() / sum(p.grad.full_tensor().square().sum().item() for p in trained))
 
     train(make(mesh=init_device_mesh("cpu", (4,), mesh_dim_names=("dp",))), passes)
     return {"ratios": ratios}
