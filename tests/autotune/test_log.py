@@ -252,7 +252,8 @@ def bytes_around_detach(_rank: int, _workers: int, spec: str) -> tuple[int, int,
     """Return the summary's bytes before and after a detach, and the bytes of the plan's counters."""
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan(spec))
-        relaxed = model.attach(optimizer := loops.sgd(model, lr=0.01))
+        # Without a sample, the first step would send the trace, and the summary leaves these bytes out.
+        relaxed = model.attach(optimizer := loops.sgd(model, lr=0.01), sample=loops.batch(0, 0)[0])
         at_start = relaxed.stats()["host_bytes"]
         train(model, optimizer, link, 40)
         summary = model_of(model).hook.watcher.observer.summary

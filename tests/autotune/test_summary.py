@@ -23,7 +23,7 @@ def new_summary(is_written: bool = False) -> RunSummary:
 
 def add(summary: RunSummary, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
     stats, worker = {"bytes_sent": 500}, Mock()
-    worker.metrics.stats = lambda: stats
+    worker.metrics.link_bytes = lambda: stats["bytes_sent"]
     summary.begin(period)
     summary.count_bytes_of([] if period.is_torch else [worker])
     for _ in range(steps):
