@@ -45,7 +45,6 @@ def test_a_model_on_a_gpu_is_traced() -> None:
     assert torch.cuda.memory_allocated() == allocated and (x + x).sum().item() == 24
 
 
-@pytest.mark.slow
 def test_llama_on_a_gpu_is_traced() -> None:
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -73,7 +72,6 @@ def train_out_of_order(rank: int, _workers: int, is_traced: bool) -> tuple[list[
     return list(first.parameters), transport, [layer.weight.double().sum().item() for layer in layers]
 
 
-@pytest.mark.slow
 def test_without_a_trace_the_workers_connect_again_over_nccl_with_the_same_bits(pool: Pool) -> None:
     if torch.cuda.device_count() < 2:
         pytest.skip("NCCL needs a GPU for each worker")
@@ -85,7 +83,6 @@ def with_other_branches(rank: int, workers: int, family: str) -> None:
     first_passes.with_other_branches(rank, workers, family, gpu.use_nccl())
 
 
-@pytest.mark.slow
 @pytest.mark.also_mock_nccl
 @pytest.mark.parametrize(
     ("family", "workers"), [*((family, 2) for family in FAMILIES), ("compressed", 4), ("diloco", 4)]
@@ -95,7 +92,6 @@ def test_the_first_pass_changes_the_roles_over_nccl(pool: Pool, family: str, wor
     pool.run(with_other_branches, workers, family)
 
 
-@pytest.mark.slow
 def test_the_first_pass_changes_the_roles_under_fsdp2_and_zero(tmp_path: Path) -> None:
     gpu.needs_devices(4)
     (tmp_path / "roles.relax").write_text("relax gradients for output { compress = 8bit }\nrelax gradients")
