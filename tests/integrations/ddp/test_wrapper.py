@@ -310,7 +310,7 @@ def test_buffers_that_are_not_broadcast_stay_each_workers_own(pool: Pool) -> Non
 def step_alone(rank: int, _workers: int) -> None:
     model = wrap(normalized(0), LOCAL)
     optimizer = loops.sgd(model)
-    model.attach()
+    model.attach(sample=loops.batch(0, 0)[0])  # Otherwise the first backward pass would wait for rank 0's trace.
     for turn in range(2):
         if turn == rank:
             train(model, optimizer, rank, range(2))
