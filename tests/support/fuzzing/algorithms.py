@@ -136,8 +136,10 @@ class AlgorithmWriter(ExpressionWriter):
         topology = draws.pick("ring", "random_pairs", "one_peer_exponential", "ready_pairs(ring)", None, None)
         results = [draws.new_name("v") for _ in range(draws.pick(1, 1, 2))]
         lines = [line for name in results for line in self.asynchronous_exchange(name, topology)]
-        self.names |= dict.fromkeys(results, WHOLE)
-        bound = draws.pick("", topology != "ready_pairs(ring)" and f"(max = {draws.randint(1, 3)})")
+        if not (topology and self.states) or draws.chance(0.15):  # Most states that add up such mixes are refused.
+            self.names |= dict.fromkeys(results, WHOLE)
+        most = 1 if "phase" in around else 3
+        bound = draws.pick("", topology != "ready_pairs(ring)" and f"(max = {draws.randint(1, most)})")
         lines += self.block(f"after async{bound}", (*around, "async"), tuple(f"weight += 0.25 * {v}" for v in results))
         self.names, self.exchanges_left = outer
         return lines
