@@ -23,7 +23,7 @@ from relaxc.worker.state.tensor_entries import entries
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
     "agreeing": "relaxc.elastic.membership.Membership._agree",
-    "connecting": "relaxc.comm.group_addresses._read_all",
+    "connecting": "relaxc.comm.group_addresses._decode_addresses",
     "state_transfer": "relaxc.elastic.state_transfer.broadcast_object",
     "every": "relaxc.attach.attached_plan.AttachedPlan.every",
     "consensus": "relaxc.worker.consensus.consensus",
