@@ -17,7 +17,8 @@ std::shared_ptr<PersistentExchange> Engine::make_exchange(std::vector<Piece> pie
   for (Piece& piece : pieces) {
     // NCCL runs a direct sum as an all-reduce. The piece must lose its buffers too: they are in host memory, and
     // wait_launched() does not wait for a piece with buffers there.
-    if (queue_->is_ordered() && piece.sum.defined()) piece = Piece{piece.bucket, {}, {}, std::move(piece.sum)};
+    if (queue_->is_ordered() && piece.sum.defined() && !piece.is_broadcast)
+      piece = Piece{piece.bucket, {}, {}, std::move(piece.sum)};
     if (piece.is_all_reduce()) piece.hosts = hosts;
     if (piece.bucket < 0 || static_cast<size_t>(piece.bucket) + 1 < schedule->buckets)
       throw std::invalid_argument("the pieces of an exchange are not in the order of their buckets");

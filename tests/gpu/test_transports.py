@@ -131,6 +131,7 @@ def synchronize_before_the_peer_sends(rank: int, _workers: int, spec: str) -> No
     relaxed.detach()
     if spec != "swarm":  # Its processes don't act as one worker.
         assert rank > 0 or "over Gloo, since torch.cuda.synchronize() would wait" in lines[0].getMessage()
+        assert rank > 0 or "; the GPUs of a host communicate over NCCL" in lines[0].getMessage()
         assert not gpu.IS_MOCK or (counts.nccl_launches > 0) == (rank < 2), "the mean within a host keeps NCCL"
 
 

@@ -11,7 +11,7 @@ import torch
 
 from relaxc.build import native
 from relaxc.plan.manifest import Operand
-from relaxc.plan.schedule.hosts_as_workers import Placement, schedule_of_process
+from relaxc.plan.schedule.hosts_as_workers import Placement, schedule_of_process, schedule_without_forwarding
 from relaxc.plan.schedule.routes import Peers
 from relaxc.plan.schedule.transfers import (
     Area,
@@ -21,6 +21,7 @@ from relaxc.plan.schedule.transfers import (
     zero_copy_pieces,
 )
 from relaxc.worker.exchange.buffers import allocate, is_allocated, release
+from relaxc.worker.exchange.intra_host_broadcast import IntraHostBroadcast
 from relaxc.worker.exchange.kernel_calls import (
     BoundBucket,
     BufferVersions,
@@ -60,10 +61,12 @@ class BoundTransfer:
     """By piece, for a codec that decodes with the receiver's value."""
     zero_copy: frozenset[int] = frozenset()
     """The pieces whose own message is the memory of a weight."""
-    calls: dict[Hashable, list[native.Call]] = field(default_factory=dict)
-    """Calls of fused kernels that encode or decode the messages."""
     storage: tuple[torch.Tensor, ...] = ()
     """The flat tensors that hold the messages. They need memory during the whole exchange."""
+    aliased: tuple[torch.Tensor, ...] = ()
+    """The messages outside of `storage`, which are views of weights or of saved values."""
+    calls: dict[Hashable, list[native.Call]] = field(default_factory=dict)
+    """Calls of fused kernels that encode or decode the messages."""
     by_chunk: dict[Hashable, ChunkCalls] = field(default_factory=dict)
     """Calls of fused kernels that read an encoded result chunk by chunk."""
 
@@ -71,10 +74,15 @@ class BoundTransfer:
 class TransferCache:
     """The transfers that run on one engine."""
 
-    def __init__(self, engine: native.Engine, hosts: Placement | None = None) -> None:
-        """`hosts` is given if each host is one worker, and is None if each process is a worker."""
+    def __init__(
+        self, engine: native.Engine, hosts: Placement | None = None, broadcast: IntraHostBroadcast | None = None
+    ) -> None:
+        """`hosts` is given if each host is one worker. Without `broadcast`, `engine` forwards the leader's results."""
         self._engine = engine
         self.hosts = hosts
+        self.broadcast = broadcast
+        self.lacks_early_results = broadcast is not None and hosts is not None and hosts.is_follower
+        """Whether this process gets a result only when it is due."""
         self._messages: dict[Key, MessageStorage] = {}
         self._bound: dict[tuple[int, int], OrderedDict[Hashable, BoundTransfer]] = defaultdict(OrderedDict)
         """By bucket and transfer, and then by peers and version."""
@@ -114,12 +122,19 @@ class TransferCache:
         """Send a bucket, whose messages are encoded."""
         self._engine.mark_ready(job, bucket.index)
 
-    def wait(self, bucket: BoundBucket, index: int, version: int) -> None:
-        """Wait for the result of a transfer. Returns at once if it was never started, as after loading a checkpoint."""
-        if (bucket.index, index, version) in self._active:
-            job, _ = self._active[bucket.index, index, version]
-            assert job is not None
+    def wait(self, bucket: BoundBucket, index: int, version: int, t: int) -> None:
+        """Wait in iteration `t` for the result of a transfer. A result from a checkpoint has no job to wait for."""
+        job, transfer = self._active.get((bucket.index, index, version), (None, None))
+        if job is not None:
             self._engine.wait(job, bucket.index)
+        if self.broadcast is None:
+            return
+        if transfer is not None and transfer.schedule.decodes:
+            self.broadcast.run([*transfer.storage, *transfer.aliased], t)
+            return
+        for flat in bucket.memory.exchange_buffers[index][version : version + 1]:
+            self.allocate(flat.tensor)
+            self.broadcast.run([flat.tensor], t)
 
     # --- asynchronous exchanges
 
@@ -279,7 +294,9 @@ class TransferCache:
         return transfers[key]
 
     def _bind(self, bucket: BoundBucket, index: int, peers: Peers, version: int) -> BoundTransfer:
-        schedule = schedule_of_process(bucket.bucket.schedule(index, peers, bucket.memory.on_demand), self.hosts)
+        schedule = bucket.bucket.schedule(index, peers, bucket.memory.on_demand)
+        if self.hosts is not None:
+            schedule = (schedule_without_forwarding if self.broadcast else schedule_of_process)(schedule, self.hosts)
         exchange = bucket.program.transfers[index].exchange
         if exchange.codec is not None or not (schedule.dense_bytes or schedule.pieces):
             return self._bind_messages(bucket, index, peers, version, schedule)
@@ -307,8 +324,9 @@ class TransferCache:
             pieces.append(runtime_piece(piece, messages[n], call, n in zero_copy, references[n], transient))
             if transient is not None:
                 transient.untyped_storage().resize_(0)
+        views = tuple(aliased.values())
         return BoundTransfer(
-            schedule, peers, tuple(pieces), shared, tuple(messages), references, zero_copy, storage=storage
+            schedule, peers, tuple(pieces), shared, tuple(messages), references, zero_copy, storage, views
         )
 
     def _storage(self, bucket: BoundBucket, index: int, version: int) -> MessageStorage:

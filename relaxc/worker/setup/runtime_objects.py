@@ -21,6 +21,7 @@ from relaxc.worker.asynchronous.exchange_manager import ExchangeManager
 from relaxc.worker.asynchronous.matchmaking import Matchmaker
 from relaxc.worker.attach_results import CheckedModel, ScheduledPlan
 from relaxc.worker.exchange.buffers import make_memory
+from relaxc.worker.exchange.intra_host_broadcast import IntraHostBroadcast
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.exchange.offload import OffloadedBucket
 from relaxc.worker.exchange.transfers import TransferCache
@@ -38,11 +39,13 @@ def make_engine(
     tolerates_failures: bool = False,
     hosts: Placement | None = None,
     concurrent: bool = False,
+    forwards: bool = True,
 ) -> native.Engine:
     """Make an engine of the C++ runtime. It runs kernels, and its threads run exchanges over `channel`.
 
     The workers are the `hosts`, or else the processes of `groups`. With `concurrent`, each exchange of an iteration
-    runs on its own thread, except over NCCL or with `tolerates_failures`.
+    runs on its own thread, except over NCCL or with `tolerates_failures`. With `forwards`, a leader sends the result
+    of each all-reduce to its followers.
     """
     kernels = checked.kernels
     rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.index, hosts.count)
@@ -58,7 +61,7 @@ def make_engine(
         concurrent,
     )
     if hosts is not None:
-        engine.set_hosts(hosts.leaders, hosts.local, hosts.rank)
+        engine.set_hosts(hosts.leaders, hosts.local if forwards else hosts.local[:1], hosts.rank)
     return engine
 
 
@@ -85,14 +88,16 @@ def make_programs(
     failures: FailureMonitor,
     channel: native.Channel,
     window: int,
+    broadcast: IntraHostBroadcast | None,
 ) -> PlanPrograms:
     """Make the programs of all optimizers. `channel` is the runtime's Channel of synchronous exchanges."""
     manifest = scheduled.manifest
     rank = scheduled.schedule.rank
     workers = scheduled.schedule.workers
     training = checked.training
-    engine = make_engine(checked, groups, failures, channel, hosts=scheduled.worker_hosts, concurrent=True)
-    transfers = TransferCache(engine, scheduled.worker_hosts)
+    hosts = scheduled.worker_hosts
+    engine = make_engine(checked, groups, failures, channel, hosts=hosts, concurrent=True, forwards=broadcast is None)
+    transfers = TransferCache(engine, hosts, broadcast)
     buckets: dict[tuple[int, OptimizerGroup], list[BoundBucket]] = {}
     for bucket in scheduled.schedule.program_buckets:
         assert isinstance(bucket.group, OptimizerGroup)

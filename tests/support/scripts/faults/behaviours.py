@@ -384,13 +384,13 @@ def leave_a_round(log, membership):
         connect(self, *arguments)
         monitors.append(self)
 
-    def waited(self, bucket, number, version):
+    def waited(self, *arguments):
         if membership.workers == 3:
             TransferCache.wait = wait
             log("round", iteration=membership.iteration + 1)
             log.wait_for("go")
             monitors[-1].on_failure(-1, -1, -1, "the test ends this wait")
-        wait(self, bucket, number, version)
+        wait(self, *arguments)
 
     ViewMonitor.__init__, TransferCache.wait = connected, waited
 
