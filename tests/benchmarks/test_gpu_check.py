@@ -221,7 +221,7 @@ def test_the_build_of_torch_suits_the_driver(
     assert wanted_torch() == torch
 
 
-@pytest.mark.parametrize(("gpus", "backend", "devices"), [(1, "gloo", ["0", "0"]), (8, "nccl", ["0", "1"])])
+@pytest.mark.parametrize(("gpus", "backend", "devices"), [(1, "gloo", ["0", "0"]), (3, "nccl", ["0", "1"])])
 def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
     gpus: int, backend: str, devices: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,6 +232,17 @@ def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
     assert placement.backend == backend and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices
     assert first["RELAXC_HOST"] != second["RELAXC_HOST"] and first["NCCL_HOSTID"] != second["NCCL_HOSTID"]
     assert first["NCCL_SHM_DISABLE"] == first["NCCL_P2P_DISABLE"] == "1" and first["NCCL_SOCKET_IFNAME"] == "=lo"
+
+
+@pytest.mark.parametrize(("gpus", "lacks_p2p"), [(4, True), (8, False)])
+def test_four_gpus_are_two_hosts_that_keep_their_own_links(gpus: int, lacks_p2p: bool) -> None:
+    with links.sockets(gpus, None, lacks_p2p) as placement:
+        ranks = [command.environment for command in placement.commands([], ["train.py"])]
+    assert [each["RELAXC_HOST"] for each in ranks] == ["host0", "host0", "host1", "host1"]
+    for rank, each in enumerate(ranks):
+        assert each["RANK"] == each["LOCAL_RANK"] == str(rank) and each["WORLD_SIZE"] == "4"
+        assert each["NCCL_HOSTID"] == each["RELAXC_HOST"] and each["NCCL_NET"] == "Socket"
+        assert "NCCL_SHM_DISABLE" not in each and ("NCCL_P2P_DISABLE" in each) == lacks_p2p
 
 
 def test_two_hosts_exchange_their_findings_and_notice_a_loss(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
 
 
 def start_check(folder: Path, *options: str, **variables: str) -> subprocess.Popen[bytes]:
-    """Start the check on a host with a single GPU."""
+    """Start the check on a host that has a single GPU, unless the `variables` say otherwise."""
     command = [sys.executable, "-m", "benchmarks.gpu.check", f"--output={folder}", *options]
     return subprocess.Popen(command, env=os.environ | {"MOCK_GPU_DEVICES": "1"} | variables)
 
@@ -80,6 +80,13 @@ def test_the_long_check_on_a_single_gpu(tmp_path: Path) -> None:
     page = page_of(check, tmp_path)
     assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec late_updates"]
     assert "Parts: 8 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
+
+
+@pytest.mark.slow
+def test_four_gpus_train_as_two_hosts_with_two_gpus_each(tmp_path: Path) -> None:
+    page = page_of(start_check(tmp_path, "--only", "sockets", MOCK_GPU_DEVICES="4"), tmp_path)
+    assert methods_in(page)[:2] == ["DDP", "relaxc run"]
+    assert "Each of the two hosts has two GPUs" in page, page
 
 
 @pytest.mark.slow

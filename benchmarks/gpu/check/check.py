@@ -164,9 +164,9 @@ class Check:
             self._compare(title, self.cluster, partial(own_links, self.cluster))
         self._meet("the results of the other host")
         if runs_sockets:
-            gpus = len(self.own.facts.gpus) if self.own.facts else 0
+            gpus, lacks_p2p = (len(facts.gpus), facts.lacks_p2p) if (facts := self.own.facts) else (0, False)
             link = Link.parse(self.workload.network) if self.workload.network else None
-            self._compare("TCP sockets", Cluster(self.own), partial(sockets, gpus, link))
+            self._compare("TCP sockets", Cluster(self.own), partial(sockets, gpus, link, lacks_p2p))
 
     def _model(self, log: Path) -> str:
         _require_gpus(self.own)

@@ -13,10 +13,13 @@ from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback, loopback_hosts
 
 WITHOUT_P2P = {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
-ONLY_SOCKETS = WITHOUT_P2P | {"NCCL_SHM_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0", "NCCL_NET": "Socket"}
+SOCKETS_BETWEEN_HOSTS = {"NCCL_IB_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0", "NCCL_NET": "Socket"}
+ONLY_SOCKETS = SOCKETS_BETWEEN_HOSTS | WITHOUT_P2P | {"NCCL_SHM_DISABLE": "1"}
 """Without these variables, NCCL would bypass the sockets through NVLink, PCIe, shared memory or InfiniBand."""
 LOOPBACK = "The workers count as two hosts, and use TCP on loopback without a limit on its rate."
 ONE_GPU = "Two workers take turns on the only GPU. They use Gloo, since NCCL needs a GPU for each worker."
+TWO_GPUS = "Each of two workers has its own GPU. NCCL may only use TCP."
+FOUR_GPUS = "Each of the two hosts has two GPUs. Between the hosts, NCCL may only use TCP."
 
 
 @dataclass(frozen=True)
@@ -44,28 +47,33 @@ def own_links(cluster: Cluster) -> Iterator[Placement]:
         return
     with loopback_hosts(2) as hosts:
         if gpus == 1:
-            yield Placement([ONE_GPU], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
+            yield Placement([ONE_GPU], partial(_on_hosts, hosts, gpus, 1, are_apart=False), "gloo")
         else:
             commands = partial(_with_torchrun, cluster, hosts.address(0), hosts.free_port())
             yield Placement([f"{gpus} workers run on one host, over NCCL."], commands, "nccl")
 
 
 @contextmanager
-def sockets(gpus: int, link: Link | None) -> Iterator[Placement]:
-    """Place a worker on each of two hosts. They use TCP: on `link` if it can be emulated, and otherwise on loopback."""
+def sockets(gpus: int, link: Link | None, lacks_p2p: bool = False) -> Iterator[Placement]:
+    """Place a process on each of two hosts, or two processes if there are at least four GPUs.
+
+    The hosts use TCP: on `link` if it can be emulated, and otherwise on loopback.
+    """
+    per_host = 2 if gpus >= 4 else 1
     with hosts_or_loopback(2, link) if link else loopback_hosts(2) as hosts:
         notes = [
             f"Two emulated hosts have a link of {link}." if hosts.link else LOOPBACK,
-            ONE_GPU if gpus == 1 else "Each of two workers has its own GPU. NCCL may only use TCP.",
+            ONE_GPU if gpus == 1 else TWO_GPUS if per_host == 1 else FOUR_GPUS,
         ]
         if hosts.reason:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
         # The mock NCCL uses no network, but can sleep for as long as its bytes would take.
         only_sleeps = os.environ.get("TEST_NCCL") == "mock" and gpus > 1
         variables = {"MOCK_GPU_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
+        variables |= ONLY_SOCKETS if per_host == 1 else SOCKETS_BETWEEN_HOSTS | (WITHOUT_P2P if lacks_p2p else {})
         yield Placement(
             notes,
-            partial(_on_hosts, hosts, gpus, are_apart=True, **variables),
+            partial(_on_hosts, hosts, gpus, per_host, are_apart=True, **variables),
             "gloo" if gpus == 1 else "nccl",
             None if only_sleeps else lambda: traffic_of(hosts, 0).sent,
         )
@@ -84,14 +92,23 @@ def _with_torchrun(
 
 
 def _on_hosts(
-    hosts: Hosts, gpus: int, prefix: Sequence[str], script: Sequence[str], *, are_apart: bool, **variables: str
+    hosts: Hosts,
+    gpus: int,
+    per_host: int,
+    prefix: Sequence[str],
+    script: Sequence[str],
+    *,
+    are_apart: bool,
+    **variables: str,
 ) -> list[Command]:
-    """Return a worker's command for each host. With `are_apart`, relaxc and NCCL treat them as two computers."""
+    """Return the command of each process. With `are_apart`, relaxc and NCCL treat the hosts as two computers."""
     commands, port = [], hosts.free_port()
-    for rank in range(hosts.count):
-        own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus), "LOCAL_WORLD_SIZE": "1"}
+    for rank in range(hosts.count * per_host):
+        host = rank // per_host
+        own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus)}
+        own |= {"WORLD_SIZE": str(hosts.count * per_host), "LOCAL_WORLD_SIZE": str(per_host)}
         if are_apart:
-            own |= ONLY_SOCKETS | {"NCCL_SOCKET_IFNAME": f"={hosts.interface}"}
-            own |= dict.fromkeys(("RELAXC_HOST", "NCCL_HOSTID"), f"host{rank}")
-        commands.append(Command([*prefix, sys.executable, *script], own, partial(hosts.spawn, rank)))
+            own |= {"NCCL_SOCKET_IFNAME": f"={hosts.interface}"}
+            own |= dict.fromkeys(("RELAXC_HOST", "NCCL_HOSTID"), f"host{host}")
+        commands.append(Command([*prefix, sys.executable, *script], own, partial(hosts.spawn, host)))
     return commands
