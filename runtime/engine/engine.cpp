@@ -90,6 +90,21 @@ bool Engine::is_done(const PersistentExchange& exchange) const {
   return true;
 }
 
+void Engine::wait_on_stream(const PersistentExchange& exchange, int bucket) {
+  auto work = exchange.last_work;
+  const std::vector<Piece>& pieces = exchange.schedule->pieces;
+  const auto is_awaited = [&](const Piece& piece) { return bucket < 0 || piece.bucket == bucket; };
+  if (!work || std::none_of(pieces.begin(), pieces.end(), is_awaited)) return;
+  if (bucket < 0 ? !queue_->is_finished(*work) : !queue_->is_complete(*work, bucket)) {
+    if (auto failure = queue_->failure()) callbacks.raise(*failure);
+    throw std::logic_error("wait_on_stream() for a result whose kernels have not been launched");
+  }
+  if (bucket < 0)
+    queue_->stream_wait_finished(*work);
+  else
+    queue_->stream_wait_complete(*work, bucket);
+}
+
 std::optional<Failure> Engine::failure(const PersistentExchange& exchange) const {
   return exchange.last_work ? queue_->failure_of(*exchange.last_work) : std::nullopt;
 }

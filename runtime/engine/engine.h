@@ -38,6 +38,9 @@ class Engine {
   // Waits for all results and for the end of all sends. The buffers of the exchange may then be written again.
   void wait_reusable(const PersistentExchange& exchange);
   bool is_done(const PersistentExchange& exchange) const;  // whether wait_reusable() would return at once
+  // Like wait() for a bucket, or like wait_reusable() for -1, but only the current stream waits. The result may be wrong
+  // until a later wait of the host has confirmed it. This needs NCCL, and a ready bucket without an all-reduce.
+  void wait_on_stream(const PersistentExchange& exchange, int bucket);
 
   // These two functions need `tolerates_failures`; see ExchangeQueue.
   std::optional<Failure> failure(const PersistentExchange& exchange) const;
