@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import gpu
 import loops
+import many_buckets
+import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
@@ -71,6 +74,27 @@ def load_an_earlier_state(rank: int, _workers: int, wait: Wait | None) -> set[in
     return reached
 
 
+def interrupt(_gradient: torch.Tensor) -> None:
+    dist.barrier()  # A slower process would otherwise raise the error of a lost worker.
+    raise InterruptedError
+
+
+def on_a_side_stream(rank: int, _workers: int, wait: Wait | None) -> set[int]:
+    """An exception interrupts the second pass. Its gradients are written again after the plan has stopped."""
+    with removed(wait) as reached:
+        with many_buckets.attached(gpu.use_device(rank), "nccl") as (model, relaxed):
+            with patch(
+                "relaxc.worker.exchange.equilibration.measures_norms", return_value=False
+            ):  # The CPU would wait.
+                many_buckets.step(model, relaxed, 0)
+            model.weights[1].register_hook(interrupt)
+            with pytest.raises(InterruptedError):
+                model(1).backward()
+        model.zero_grad(set_to_none=False)
+    torch.cuda.synchronize()
+    return reached
+
+
 Run = tuple[Callable[..., set[int]], int, *tuple[Any, ...]]
 RUNS: list[Run] = [
     *((train, 1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed")),
@@ -79,6 +103,7 @@ RUNS: list[Run] = [
     *((train, 2, gpu.FAMILIES[family], {}) for family in ("delayed", "diloco", "gossip", "asynchronous")),
     (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),
     *((drop_a_result, 2, polls) for polls in (False, True)),
+    (on_a_side_stream, 4),
 ]
 """The arguments of `pool.run`. One worker sends nothing through the CPU, so no wait of the CPU hides a race."""
 
@@ -96,6 +121,8 @@ def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
     unnoticed = []
     for wait in waits + waits_of_python():
         runs = [run for run, places in zip(RUNS, reached, strict=True) if wait.path or wait.place in places]
+        if wait.path and wait.path.stem in ("side_stream", "connection_threads"):  # No other run reaches these waits.
+            runs = [run for run in runs if run[0] is on_a_side_stream]
         first = next((run for run in runs if gives_race(wait, run)), None)
         print(f"{wait.name}: reached by {len(runs)} runs; a race in {first}")
         if first is None:

@@ -69,3 +69,13 @@ def test_explain_gives_the_memory_of_a_host_slice() -> None:
     manifest = manifest_of("four_bits")
     each = planned_memory(manifest, GPT2, 16, 8).total / sum(p.elements for p in GPT2)
     assert f"on 2 hosts with 8 GPUs, each needs {each:.1f}" in describe_memory(manifest, None, [2])
+
+
+@pytest.mark.parametrize(("names", "tail"), [("aabb", 1), ("a" * 8 + "b" * 8, 1), ("aaabb", None)])
+def test_only_hosts_of_equal_size_overlap_on_a_side_stream(names: str, tail: int | None) -> None:
+    """All processes must agree, since a side stream changes the order of their launches."""
+    manifest = manifest_of("two_bits")
+    buckets = [bucket.parameters for bucket in schedule_plan(manifest, GPT2, 2, 0).buckets]
+    for rank in (0, len(names) - 1):
+        overlapped = HostSlices(manifest, GPT2, Placement.named(names, rank)).overlapped_buckets(buckets)
+        assert overlapped == (len(buckets) - tail if tail else 0)
