@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from unittest.mock import patch
+
 import gpu
 import loops
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -16,6 +20,8 @@ from reference_runs import program_of
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.matrix_batches import BATCHED
+from relaxc.worker.exchange import matrix_calls
 
 SHAPES = {"a": (33, 37), "b": (130,), "c": (16, 3, 3, 3), "d": (140, 33)}
 STEPS = 3
@@ -131,3 +137,43 @@ def with_zeros_and_a_spike(rank: int, workers: int) -> None:
 def test_low_rank_keeps_zeros_and_drops_a_spike(pool: Pool) -> None:
     gpu.needs_devices(2)
     pool.run(with_zeros_and_a_spike, 2)
+
+
+EACH_BATCHED_FUNCTION = """
+algorithm a {
+  let common = mean(grad + weight)
+  let p = orthonormal(common @ random(columns, 2))
+  let top = singular(common, 1)
+  weight -= p @ mean(p.T @ grad) + top @ ones(1, columns) + newton_schulz(common) + unit_columns(weight + common) }
+relax with a
+"""
+LAYERS = {f"w{n}": shape for n, shape in enumerate([(24, 9), (7, 3, 2, 2)] * 3)}
+
+
+def with_a_bucket_for_each_layer(rank: int, device: torch.device | str) -> list[torch.Tensor]:
+    model, plan = model_of(LAYERS).to(device, memory_format=torch.channels_last), plan_of(EACH_BATCHED_FUNCTION, LAYERS)
+    sizes = {name: 256 for name in plan.manifest.__struct_fields__ if name.endswith("bucket_bytes")}
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    relaxed = replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes)).attach(model, optimizer)
+    assert len(relaxed._worker.connection.buckets) == len(LAYERS)
+    for t in range(2):
+        optimizer.zero_grad()
+        sum((p * gradient(rank, t, p, n)).sum() for n, p in enumerate(model.values())).backward()
+        optimizer.step()
+    relaxed.detach()
+    return [p.detach().cpu() for p in model.values()]
+
+
+def in_batches(rank: int, workers: int) -> None:
+    wanted = with_a_bucket_for_each_layer(rank, "cpu")
+    with patch.object(matrix_calls, "apply", wraps=matrix_calls.apply) as apply:
+        found = with_a_bucket_for_each_layer(rank, gpu.use_nccl())
+    assert {(call.args[0], len(call.args[1])) for call in apply.call_args_list} == {(name, 3) for name in BATCHED}
+    for of_gpu, of_cpu in zip(found, wanted, strict=True):
+        assert (of_gpu - of_cpu).norm() <= TOLERANCE * of_cpu.norm()
+    loops.same(*loops.everywhere(found, workers))
+
+
+def test_equal_shapes_of_different_buckets_form_a_batch(pool: Pool) -> None:
+    gpu.needs_devices(2)
+    pool.run(in_batches, 2)

@@ -22,6 +22,7 @@ from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
 """6.8 million elements. The embedding is large enough to be decoded chunk by chunk."""
 LATE = "relax gradients { compress = 4bit, delay = 1, compensate = none }"
+WHOLE_BATCHES = "algorithm a { weight -= unit_columns(weight + mean(grad)) } relax with a"
 STREAMING = "relax with streaming_diloco { period = 4, late = 1, momentum = 0.5 }"
 
 
@@ -46,7 +47,8 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
         "choco",
         "relax with one_bit_adam { warmup = 2 }",
         "topk",
-        QUANTIZED,
+        pytest.param(QUANTIZED, id="factors"),
+        pytest.param(WHOLE_BATCHES, id="whole_batches"),
     ],
 )
 def test_the_count_agrees_with_the_allocator(pool: Pool, spec: str) -> None:

@@ -13,6 +13,7 @@ from extremes import EXTREMES
 from fixed_gradients import backward, model_of, plan_of
 from log_lines import warned
 from pool import Pool
+from unbatched import unbatched_arithmetic
 
 from relaxc.attach.plan import Plan
 from relaxc.base.resources import folder
@@ -65,7 +66,8 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
     wanted, _ = train(plan, uses_adam, "cpu")
     for options in ways:
         sockets = gpu.through_sockets(str(rank)) if options.get("transport") == "nccl" else nullcontext()
-        with sockets, gpu.counting() as counts, warned() as lines:
+        arithmetic = unbatched_arithmetic() if gpu.IS_MOCK else nullcontext()
+        with sockets, arithmetic, gpu.counting() as counts, warned() as lines:
             found, transport = train(plan, uses_adam, device, **options)
         assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
         assert transport == options.get("transport", "gloo")

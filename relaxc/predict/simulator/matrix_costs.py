@@ -10,12 +10,13 @@ from relaxc.plan import newton_schulz
 from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES, THIN, batches_of, is_batched
 from relaxc.predict.network import LinearCost
 
 
 @dataclass(frozen=True)
 class MatrixCosts:
-    """The costs of torch's calls for one matrix in f32, in seconds."""
+    """The costs of torch's calls for one matrix or one batch in f32, in seconds."""
 
     call: LinearCost
     """Each call, by the elements of its arguments and of its result. The other costs are added to this one."""
@@ -25,28 +26,39 @@ class MatrixCosts:
     """`orthonormal`, by the operations of a Householder QR decomposition that forms Q."""
     svd: LinearCost
     """`singular`, by the operations of a thin SVD."""
+    cholesky: LinearCost | None = None
+    """A pass of Cholesky QR on a batch, by the operations of its triangular solve. A CPU has no batches, and None."""
+
+    @property
+    def has_batches(self) -> bool:
+        return self.cholesky is not None
 
     def seconds(self, kernel: FusedKernelPlan, members: Sequence[Parameter]) -> float:
-        """Return the time of a function of matrices for the parameters of a bucket."""
-        return 0.0 if kernel.writes_scalars else sum(self._of_parameter(kernel, p) for p in members)
+        """Return the time of a function of matrices for the parameters of a bucket or of a window."""
+        batches = batches_of(kernel, members) if self.has_batches and is_batched(kernel) else ([p] for p in members)
+        return 0.0 if kernel.writes_scalars else sum(self._of_batch(kernel, each[0], len(each)) for each in batches)
 
-    def _of_parameter(self, kernel: FusedKernelPlan, parameter: Parameter) -> float:
+    def _of_batch(self, kernel: FusedKernelPlan, parameter: Parameter, count: int) -> float:
         plan = kernel.matrix
         assert plan is not None
         rows, columns = size_of(parameter, kernel.extent)
         sizes = [size_of(parameter, argument.extent) for argument in plan.arguments]
-        seconds = self.call.at(rows * columns + sum(map(prod, sizes)))
+        seconds = self.call.at(count * (rows * columns + sum(map(prod, sizes))))
         short, long = sorted(sizes[0]) if sizes else (0, 0)
         match plan.function:
             case "@":
                 inner = sizes[0][0 if plan.arguments[0].is_transposed else 1]
                 return seconds + self.product.at(2 * rows * inner * columns)
+            case "orthonormal" if self.cholesky is not None and long >= THIN * short:
+                work = count * long * short**2
+                products = (CHOLESKY_PASSES + 2) * self.product.at(2 * work)  # Two products check the result.
+                return seconds + products + CHOLESKY_PASSES * self.cholesky.at(work)
             case "orthonormal":
-                return seconds + self.qr.at(4 * short**2 * (long - short / 3))
+                return seconds + count * self.qr.at(4 * short**2 * (long - short / 3))
             case "singular":
-                return seconds + self.svd.at(short**2 * (6 * long + 20 * short))
+                return seconds + count * self.svd.at(short**2 * (6 * long + 20 * short))
             case "newton_schulz":
-                of_step = 2 * self.product.at(2 * long * short**2) + self.product.at(2 * short**3)
+                of_step = 2 * self.product.at(2 * count * long * short**2) + self.product.at(2 * count * short**3)
                 return seconds + newton_schulz.STEPS * of_step
         return seconds
 
@@ -60,5 +72,6 @@ GPU_MATRICES = MatrixCosts(
     LinearCost(7e-6, 1 / 15e12),
     LinearCost(500e-6, 1 / 200e9),
     LinearCost(5e-3, 1 / 200e9),
+    LinearCost(600e-6, 1 / 1.5e12),
 )
 """The rates are estimates for a recent card without TF32. A decomposition uses only a small part of a card."""

@@ -19,6 +19,7 @@ from pretended_hosts import on_host
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from unbatched import unbatched_arithmetic
 
 import relaxc
 from fuzzing.case import STEPS, Case, Loop
@@ -190,7 +191,7 @@ def train(rank: int, _processes: int, case: Case, plan: relaxc.Plan, device_type
     hosts = on_host("aabbccdd", rank) if loop.hosts else nullcontext()
     # After each step's barrier, all workers have requested their rounds, even if the store doesn't show it yet.
     all_ready = patch.object(Matchmaker, "members_are_ready", return_value=True)
-    with hosts, all_ready, patch.object(logging.getLogger("relaxc"), "disabled", True):
+    with hosts, all_ready, unbatched_arithmetic(), patch.object(logging.getLogger("relaxc"), "disabled", True):
         try:
             first = Training(case, rank, device, mesh)
             first.run(plan, range(STEPS), outcome.whole)
