@@ -79,7 +79,7 @@ def test_the_long_check_on_a_single_gpu(tmp_path: Path) -> None:
     check = start_check(tmp_path, "--long", "--only", "self-test", "tests", "sanitizer", "sockets")
     page = page_of(check, tmp_path)
     assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec late_updates"]
-    assert "Parts: 8 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
+    assert "Parts: 9 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
 
 
 @pytest.mark.slow

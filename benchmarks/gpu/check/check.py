@@ -27,7 +27,8 @@ LIMITS = {
     "versions": 240,
     "builds": 480,
     "doctor": 180,
-    "tests": 1080,
+    "factorization": 120,
+    "tests": 1000,
     "kernels": 120,
     "sanitizer": 100,
     "model": 240,
@@ -76,6 +77,7 @@ class Check:
         if "self-test" in groups:
             self.part("self-test", self._doctor)
         if "tests" in groups:
+            self.part("factorization", self._factorization)
             self.part("tests", self._tests)
         if "kernels" in groups:
             self.part("kernels", self._kernels)
@@ -129,6 +131,11 @@ class Check:
         if not (passed := re.search(r"^ok +self-test +(.*)", self.own.doctor, re.MULTILINE)):
             raise PartFailed("the kernels have not passed the self-test")
         return passed[1].rstrip()
+
+    def _factorization(self, log: Path) -> str:
+        """Test the batched QR in a part of its own, since the tests may reach their time limit before it."""
+        _require_gpus(self.own)
+        return last_line(self._run_module("factorization", log, "pytest", "-q", "tests/gpu/test_factorization.py"))
 
     def _tests(self, log: Path) -> str:
         _require_gpus(self.own)
