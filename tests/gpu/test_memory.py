@@ -103,7 +103,9 @@ def attach_to_a_full_card(rank: int, workers: int) -> None:
         with patch.object(torch.cuda, "mem_get_info", lambda _device: (needed - missing - unused, 1 << 40)):
             plan.attach(model, optimizer).detach()
 
-    with pytest.raises(ModelError, match=r"(?s)RX0425.*the plan needs 27.\d+ MB on cuda:0.*offload"):
+    with pytest.raises(
+        ModelError, match=r"(?s)RX0425.*the plan needs 27.\d+ MB on cuda:0.*FSDP2.*--shards host.*offload"
+    ):
         attach(missing=1)
     assert not model._forward_pre_hooks
     attach(missing=0)

@@ -90,6 +90,7 @@ def require_free_memory(needed: int, device: torch.device) -> None:
         raise ModelError(
             "RX0425",
             f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
+            "divide the plan's state among the GPUs of each host, with FSDP2 and `relaxc run --shards host`. Or "
             "keep this memory on the CPU (offload=True, `relaxc run --offload`), or take a spec that stores less: "
             "`relaxc explain` shows the bytes of each parameter",
         )
