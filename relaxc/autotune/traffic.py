@@ -82,6 +82,7 @@ class ExchangeSize(msgspec.Struct, frozen=True):
     shards: int
     hosts: int
     has_gpu_kernels: bool
+    per_host: int = 1
 
     def workload(self, running: Candidate | None, times: TypicalStep, latency: float) -> Workload:
         """Return the workload. Its link rate is inferred from the `times` that were measured with `running`."""
@@ -90,6 +91,8 @@ class ExchangeSize(msgspec.Struct, frozen=True):
             torch_bytes=self.torch_bytes,
             shards=self.shards,
             hosts=self.hosts,
+            per_host=self.per_host,
+            has_gpu_kernels=self.has_gpu_kernels,
             computing=times.computing,
             kernel_seconds=added_kernel_seconds(self.has_gpu_kernels, running),
             latency=latency,

@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import Efficiency, for_workers
+from relaxc.predict.host_rates import GLOO_RATE, PCIE_RATE
 
 TOLERANCE = 0.03
 """Two times that differ by at most this fraction count as equal."""
@@ -33,6 +34,8 @@ average the owner's chunk, and decode the mean. The three widths of `fitted` wer
 GPU_KERNEL_SECONDS = 5e-11
 """The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
 their instructions, about 900 for each element, and not by memory bandwidth."""
+GPU_LOCAL_STEP_SECONDS = 1e-10
+"""The estimated time of a GPU for an element in a local step, whose kernels pass over the weights and the states."""
 
 
 class Candidate(NamedTuple):
@@ -108,6 +111,9 @@ class Workload:
     """The seconds that the kernels of a plan add to an exchange, for each element (`added_kernel_seconds`)."""
     shards: int = 1
     """The processes of a host that exchange different shards over the same link."""
+    per_host: int = 1
+    """The replicas on each of several hosts."""
+    has_gpu_kernels: bool = False
     rate: float = FASTEST_LINK
     """The bits per second of a host's link."""
     latency: float = 0.0
@@ -124,14 +130,34 @@ class Workload:
     def estimate(self, candidate: Candidate | None) -> Estimate:
         """Predict a step with `candidate`, or with torch's own exchange for None."""
         sent = self.exchange_bytes(candidate)
-        transfer, latency = 8 * sent / self.rate, LATENCIES * self.latency
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         efficiency = efficiency_of(candidate, self.hosts).median
         if candidate is not None and candidate.has_local_steps:
-            return Estimate(candidate, sent, max(self.computing + kernels, transfer + latency), efficiency)
-        waiting = max(transfer - self._overlap, self._fraction_after_backward(candidate) * transfer) + latency
+            return Estimate(candidate, sent, self._local_step(candidate, kernels), efficiency)
+        waiting = self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
         return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency)
+
+    def _local_step(self, candidate: Candidate, kernels: float) -> float:
+        """Return the seconds of a step with local steps, which hide the link but not the traffic within a host.
+
+        No trial checks this estimate. So it assumes that the GPUs of a host have only PCIe.
+        """
+        sent, followers = self.exchange_bytes(candidate), self.per_host - 1
+        elements = sum(each.elements for each in self.parameters)
+        results = (2 if self.hosts == 2 else 1) * sum(map(candidate.bytes_of, self.parameters))  # two hosts gather
+        if self.has_gpu_kernels:
+            inner, forwarded = PCIE_RATE, 0.0
+            added = GPU_LOCAL_STEP_SECONDS * elements + (results / inner if followers else 0.0)
+        else:
+            inner, forwarded, added = GLOO_RATE, followers * results, kernels
+        host_mean = 2 * followers / self.per_host * sum(each.bytes for each in self.parameters) / inner
+        transfer = max(8 * sent / self.rate, (sent / self.shards + forwarded) / GLOO_RATE)
+        return max(self.computing + added + self._exposed(None, host_mean), transfer + LATENCIES * self.latency)
+
+    def _exposed(self, candidate: Candidate | None, transfer: float) -> float:
+        """Return the seconds of a transfer of the gradients that don't overlap with the backward pass."""
+        return max(transfer - self._overlap, self._fraction_after_backward(candidate) * transfer)
 
     def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
         """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""

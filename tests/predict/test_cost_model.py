@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 from invented_efficiencies import invent
 
+from relaxc.autotune.times import TypicalStep
+from relaxc.autotune.traffic import ExchangeSize
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
@@ -110,3 +112,18 @@ def test_the_formula_needs_no_compiler_and_no_torch() -> None:
     )
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert [name for name in modules if name.startswith(("relaxc.compiler", "lark", "torch"))] == []
+
+
+@pytest.mark.parametrize(
+    ("gpus", "step", "waiting", "has_suggestion"),
+    [(1, 0.153, 0.045, True), (8, 0.153, 0.045, False), (8, 0.5, 0.39, True), (1, 0.03, 0.01, False)],
+    ids=["the link", "the host's own traffic", "a slow link", "the passes over the weights"],
+)
+def test_the_log_suggests_local_steps_only_if_they_remove_the_wait(
+    gpus: int, step: float, waiting: float, has_suggestion: bool
+) -> None:
+    size = ExchangeSize(list(gpt2_parameters()), 498e6, shards=1, hosts=2, has_gpu_kernels=True, per_host=gpus)
+    times = TypicalStep(step, waiting, link=0.0, overlap=2 / 3 * (step - waiting))
+    workload = size.workload(CANDIDATES[-1], times, 1e-4)
+    to_beat = workload.estimate(CANDIDATES[-1]).time_to_loss
+    assert (much_faster_local_steps(workload, to_beat) is not None) == has_suggestion

@@ -14,7 +14,7 @@ from relaxc.predict.traffic import gpt2_parameters
 
 
 def on_the_papers_cluster(network: Network) -> dict[str, Row]:
-    """Predict GPT-2 on GPUs. The mean of the gradients within a host takes no time."""
+    """Predict GPT-2 on GPUs. The GPUs of a host have NVLink."""
     profile = estimated_profile(gpt2_parameters(), settings.GPT2_COMPUTATION, "cuda")
     return _predict(profile, network, settings.PAPER_HOSTS, settings.PAPER_PER_HOST)
 

@@ -22,6 +22,7 @@ from relaxc.plan.schedule.hosts_as_workers import planned_workers
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
+from relaxc.predict.host_rates import CHANNEL_RATE, GLOO_RATE, NCCL_CALL_SECONDS, NVLINK_RATE
 from relaxc.predict.network import LinearCost, Network
 from relaxc.predict.simulator.hardware import (
     Compute,
@@ -184,14 +185,13 @@ class Forecast:
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
-        network = replace(network, has_nccl_ring=self._has_nccl_ring(network))
-        network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
+        network = self._of_one_process(network)
         processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._slices))
         if self._hosts_are_workers:
-            profile = _with_host_mean(profile, network)
-            network = replace(network, per_host=1)
+            profile = with_host_mean(profile, network)
+            network = replace(self._with_forwarding(network), per_host=1)
         simulator = Simulator(processor.cores)
-        costs = KernelCosts(processor, network.offload)
+        costs = KernelCosts(processor, network.offload, network.broadcast)
         links = Links(simulator, network, self.schedule.workers, processor.message)
 
         def make_queue() -> Queue:
@@ -203,6 +203,29 @@ class Forecast:
         simulator.start(loop.run(iterations))
         simulator.run()
         return Simulation(simulator.spans, loop.starts)
+
+    def _of_one_process(self, network: Network) -> Network:
+        """Return the network as the simulated process sees it. On a CPU, `Processor.message` limits Gloo's rate."""
+        profile = self._profile
+        network = replace(with_assumed_inner(network, profile, self._hosts), has_nccl_ring=self._has_nccl_ring(network))
+        network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
+        if profile.device != "cuda" or network.has_nccl_ring:
+            return network
+        return replace(network, link=replace(network.link, each=max(network.link.each, 1 / GLOO_RATE / self._slices)))
+
+    def _with_forwarding(self, network: Network) -> Network:
+        """Add the cost at which a host's leader passes the results on. A plan with host slices has no leader."""
+        if self.manifest.only_compresses_gradients:
+            return network
+        if network.inner is None or network.offload is not None:
+            each = 1 / GLOO_RATE
+        elif network.has_nccl_ring:
+            each = max(network.inner.each, 1 / CHANNEL_RATE)
+        elif self._profile.device == "cuda":
+            return replace(network, broadcast=LinearCost(NCCL_CALL_SECONDS, network.inner.each))
+        else:
+            each = network.inner.each
+        return replace(network, forward=LinearCost(0.0, (network.per_host - 1) * each))
 
     def _has_nccl_ring(self, network: Network) -> bool:
         """Whether NCCL would run the all-reduces. The plan without any relaxation stands for torch's own DDP."""
@@ -221,7 +244,14 @@ def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) 
     return schedule_plan(decode(manifest), parameters, workers, rank=0)
 
 
-def _with_host_mean(profile: Profile, network: Network) -> Profile:
+def with_assumed_inner(network: Network, profile: Profile, hosts: int) -> Network:
+    """Return the network with NVLink within hosts of several GPUs, unless it has a rate. One host uses `link`."""
+    if network.inner is None and profile.device == "cuda" and min(hosts, network.per_host) > 1:
+        return replace(network, inner=LinearCost(0.0, 1 / NVLINK_RATE))
+    return network
+
+
+def with_host_mean(profile: Profile, network: Network) -> Profile:
     """Return the profile with the mean of the gradients within a host, which takes no time if `inner` is unknown.
 
     The gradients are averaged in the order in which they become ready, so the last mean follows the backward pass.

@@ -181,6 +181,7 @@ class KernelCosts:
 
     processor: Processor
     offload: LinearCost | None
+    broadcast: LinearCost | None = None
 
     def coding(self, codec: CodecPlan, elements: int) -> float:
         """The cost of encoding a message, or of decoding one."""
@@ -285,6 +286,14 @@ class Links:
         self._copy(end + latency, run.sizes)
         return self._simulator.at(end + latency)
 
+    def forward(self, piece: QueuedPiece) -> Thread:
+        """Send the result of a piece to the followers, if the exchange does so."""
+        if self.network.forward is not None:
+            start = max(self._simulator.now, self._out_free[True])
+            self._out_free[True] = end = start + self.network.forward.at(piece.result_bytes)
+            self._simulator.spans.append(Activity("link", start, end, "forwarded within the host", piece.bucket))
+            yield self._simulator.at(end)
+
     def _copy(self, start: float, sizes: list[int]) -> None:
         """Occupy a core with messages from the time `start` on."""
 
@@ -325,6 +334,14 @@ class QueuedPiece:
     @property
     def phases(self) -> int:
         return 2 if self.piece is None else len(self.piece.phases)
+
+    @property
+    def result_bytes(self) -> int:
+        """The bytes that hold the result: the messages of the last phase, and one of this worker."""
+        if self.piece is None:
+            return self.dense_bytes
+        sizes = [self.piece.buffers[a.buffer] for a in self.piece.phases[-1] if a.kind == ActionKind.RECEIVE]
+        return sum(sizes) + max(sizes, default=0)
 
 
 def queued_pieces(bucket: int, exchange: ExchangePlan, schedule: TransferSchedule) -> list[QueuedPiece]:
@@ -439,6 +456,7 @@ class _Execution:
             slot = math.inf if queued.piece is None else index + next_phase * self._depth  # all-reduces end last
             heapq.heappush(self._in_flight, (slot, next_phase, index))
             return
+        yield from self._links.forward(queued)
         self._unfinished[queued.bucket] -= 1
         if not self._unfinished[queued.bucket]:
             self._simulator.set(self._work.completed[queued.bucket])
