@@ -1,4 +1,4 @@
 from benchmarks.support.command import main
 
 if __name__ == "__main__":
-    main("gpu", "memory", "overlap")
+    main("gpu", "steps", "memory")

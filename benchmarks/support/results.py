@@ -83,7 +83,11 @@ class Results:
 
     def forget(self, is_stale: Callable[[Row], bool]) -> None:
         """Delete the saved runs for which `is_stale` is true, so that `measure` repeats them."""
-        self.path.write_text("".join(json.dumps(row) + "\n" for row in self.rows() if not is_stale(row)))
+        self.replace([row for row in self.rows() if not is_stale(row)])
+
+    def replace(self, rows: list[Row]) -> None:
+        """Save these runs in place of all saved runs."""
+        self.path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def parse_arguments(parser: argparse.ArgumentParser, *files: Results) -> argparse.Namespace:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 IS_MOCK = os.environ.get("TEST_GPU") == "mock"
 HAS_MOCK_NCCL = IS_MOCK and os.environ["TEST_NCCL"] == "mock"
 only_mock_gpu = pytest.mark.skipif(not IS_MOCK, reason="uses the counters, settings or reports of the mock GPU")
+_PROCESS = ctypes.CDLL(None)
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -158,9 +159,26 @@ def _swap_setting(name: str, value: int) -> int:
     return place.value
 
 
+def begin_dry_run(**values: int) -> None:
+    """Log each call, and skip the work on large tensors, for the rest of this process. `values` are further settings."""
+    for name, value in {"dry": 1, "skip_kernels": 1, **values}.items():
+        _swap_setting(name, value)
+
+
+def note(text: str) -> None:
+    """Add a line to the log of a dry run."""
+    _PROCESS.mock_gpu_note(text.encode())
+
+
+def take_log() -> str:
+    """Return the lines that a dry run has logged since the last call."""
+    _PROCESS.mock_gpu_take_trace.restype = ctypes.c_char_p
+    return _PROCESS.mock_gpu_take_trace().decode()
+
+
 def compute(seconds: float) -> None:
     """Launch a kernel on the current stream that only takes time. Only the mock GPU has it."""
-    ctypes.CDLL(None).mock_gpu_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
+    _PROCESS.mock_gpu_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
 
 
 class Computation(torch.nn.Module):

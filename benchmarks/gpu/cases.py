@@ -1,0 +1,113 @@
+"""The runs that are recorded, and the clusters for which their steps are estimated."""
+
+from typing import NamedTuple
+
+from benchmarks.gpu.recording import HOSTS
+from benchmarks.gpu.replay.rates import A100, H100, RTX_4090, Cluster
+
+RING = "compress=8bit, topology=ring, delay=2"
+MODEL_NAMES = {"gpt2": "GPT-2", "resnet50": "ResNet-50", "llama1b": "Llama-1B", "llama8b": "Llama-8B"}
+LONG_LATENCY = 0.025
+
+
+class Method(NamedTuple):
+    """A way to train. `wrapper` is a key of WRAPPERS in record/wrappers.py."""
+
+    label: str
+    wrapper: str
+    spec: str = ""
+    period: int = 1
+    """The number of steps after which the exchanges repeat."""
+    is_automatic: bool = False
+    """Whether the autotuner picks `spec`. Without a spec, it finds that the link is fast."""
+    transport: str = "auto"
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.wrapper in ("fsdp", "hsdp", "shards")
+
+
+METHODS = {
+    "alone": Method("no exchange", "alone"),
+    "ddp": Method("DDP", "ddp"),
+    "fp16_hook": Method("DDP's fp16 hook", "fp16_hook"),
+    "powersgd_hook": Method("DDP's PowerSGD hook", "powersgd_hook"),
+    "before_switch": Method("automatic mode before a switch", "relaxc", is_automatic=True),
+    "automatic": Method("automatic mode with `two_bits`", "relaxc", "two_bits", is_automatic=True),
+    **{spec: Method(f"`{spec}`", "relaxc", spec) for spec in ("four_bits", "three_bits", "two_bits", "low_rank")},
+    "late_updates": Method("`late_updates`", "relaxc", "late_updates", period=2),
+    "late_updates_nccl": Method("`late_updates` over NCCL", "relaxc", "late_updates", period=2, transport="nccl"),
+    "late_signs": Method("`late_signs`", "relaxc", "late_signs", period=4),
+    "ring": Method("the ring", "relaxc", RING, period=3),
+    "fsdp_alone": Method("FSDP2 within each host, no exchange", "fsdp"),
+    "hsdp": Method("HSDP", "hsdp"),
+    "hsdp_two_bits": Method("HSDP, `two_bits`", "hsdp", "two_bits"),
+    "hsdp_late_updates": Method("HSDP, `late_updates`", "hsdp", "late_updates", period=2),
+    "shards_automatic": Method("`--shards host`, automatic mode", "shards", "two_bits", is_automatic=True),
+    "shards_late_updates": Method("`--shards host`, `late_updates`", "shards", "late_updates", period=2),
+}
+
+
+class Case(NamedTuple):
+    """A run with `gpus` GPUs in each host. With `has_long_link`, relaxc measures a latency of LONG_LATENCY."""
+
+    model: str
+    gpus: int
+    method: str
+    has_long_link: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"{self.model}.{HOSTS}x{self.gpus}.{self.method}" + (".long_link" if self.has_long_link else "")
+
+
+def cases(model: str, gpus: int, *methods: str) -> list[Case]:
+    return [Case(model, gpus, method) for method in methods]
+
+
+BASELINES = ("alone", "ddp", "fp16_hook", "powersgd_hook")
+PLANS = ("two_bits", "low_rank", "late_updates", "ring")
+OTHER_RANKED_PLANS = ("four_bits", "three_bits", "late_signs")
+HSDP = ("fsdp_alone", "hsdp", "hsdp_two_bits", "hsdp_late_updates")
+CASES = [
+    *cases("gpt2", 1, *BASELINES, *PLANS, *OTHER_RANKED_PLANS, "before_switch"),
+    *cases("gpt2", 2, *PLANS, *OTHER_RANKED_PLANS, "automatic"),
+    *cases("gpt2", 4, "two_bits", "late_updates"),
+    *cases("gpt2", 8, "two_bits"),
+    *cases("resnet50", 1, *BASELINES, *PLANS),
+    *cases("llama1b", 1, *BASELINES, "low_rank"),
+    *cases("llama1b", 2, *PLANS, *OTHER_RANKED_PLANS, "late_updates_nccl"),
+    Case("llama1b", 2, "two_bits", has_long_link=True),
+    *cases("llama1b", 2, *HSDP, "shards_automatic", "shards_late_updates"),
+    *cases("llama1b", 4, "hsdp_two_bits"),
+    *cases("llama8b", 1, *BASELINES),
+    *cases("llama8b", 2, "two_bits", *HSDP),
+]
+
+CLUSTERS = {
+    "gpt2": [
+        Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1),
+        Cluster(RTX_4090, gpus=8, gbit=10, compute=0.1),
+        Cluster(H100, gpus=8, gbit=100, compute=0.05),
+    ],
+    "resnet50": [Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1)],
+    "llama1b": [
+        Cluster(A100, gpus=4, gbit=10, compute=0.5),
+        Cluster(H100, gpus=8, gbit=25, compute=0.2),
+        Cluster(H100, gpus=8, gbit=1, compute=0.2, latency=LONG_LATENCY),
+    ],
+    "llama8b": [Cluster(H100, gpus=8, gbit=25, compute=1.3)],
+}
+"""The clusters of each model."""
+
+
+def clusters_of(case: Case, uses_gloo: bool) -> list[Cluster]:
+    """Return the clusters on which a run would make the calls of a case, apart from the number of its GPUs."""
+    method = METHODS[case.method]
+    ignores_latency = not method.spec or method.transport != "auto" or (uses_gloo and not case.has_long_link)
+    return [
+        cluster
+        for cluster in CLUSTERS[case.model]
+        if cluster.gpus == case.gpus or (cluster.gpus > case.gpus and (case.gpus > 1 or not method.spec))
+        if ignores_latency or case.has_long_link == (cluster.latency == LONG_LATENCY)
+    ]

@@ -1,0 +1,103 @@
+"""The calls that rank 0 has made in some steps of a dry run. tests/gpu/README.md describes the lines of the log.
+
+The training adds these notes to the log:
+
+    step, backward, optimizer   The loop begins this part.
+    model                       The model's code runs until the next `compute`.
+    blocks, goes_on             The host waits for an engine in between.
+    gloo_send EXCHANGE BUCKET LINK_BYTES LOOPBACK_BYTES PHASES
+                                Gloo may send a bucket when the stream of the loop's next event reaches that event.
+    gloo_wait EXCHANGE BUCKET   The host has waited for this bucket. ALL stands for each exchange or each bucket.
+"""
+
+import gzip
+import json
+from dataclasses import asdict, dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+HOSTS = 2
+ALL = "-1"
+EXCHANGE_THREAD = "relaxc"
+
+
+class Call(NamedTuple):
+    """A line of the log. `seconds` is the thread's processor time since its last line. A note's `kind` is its name."""
+
+    thread: str
+    seconds: float
+    kind: str
+    fields: list[str]
+
+    @staticmethod
+    def parse(line: str) -> "Call":
+        thread, nanoseconds, *words = line.split()
+        kind, *fields = words[1:] if words[0] == "note" else words
+        return Call(thread, 1e-9 * int(nanoseconds), kind, fields)
+
+
+class Kernel(NamedTuple):
+    """The facts about a generated kernel that its time depends on."""
+
+    block_elements: int
+    bytes_per_element: int
+    is_fitted: bool
+    encodes: bool
+
+
+@dataclass(frozen=True)
+class Recording:
+    """A log, with the facts about its run that the lines don't show."""
+
+    log: str
+    gpus: int = 1
+    """The GPUs of each host. Rank 0's host has the devices below this number."""
+    measured: int = 1
+    """The number of last steps that count. The earlier steps only start the exchanges that are then in flight."""
+    is_sliced: bool = False
+    """Whether each GPU of a host exchanges a host slice."""
+    is_sharded: bool = False
+    kernels: dict[str, Kernel] = field(default_factory=dict)
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether the GPUs of a host divide the plan's work and share the link. Otherwise only rank 0 uses the link."""
+        return self.is_sliced or self.is_sharded
+
+    @cached_property
+    def steps(self) -> list[list[Call]]:
+        """The calls of each step, without the waits for DDP's timers, which precede its first ten forward passes."""
+        steps: list[list[Call]] = [[]]
+        has_computed = False
+        for call in map(Call.parse, self.log.strip().splitlines()):
+            if call.kind == "step":
+                steps.append([])
+                has_computed = False
+            has_computed |= call.kind == "compute"
+            if call.kind != "sync" or has_computed:
+                steps[-1].append(call)
+        return steps[1:]
+
+    def calls(self, kind: str) -> list[Call]:
+        return [call for step in self.steps for call in step if call.kind == kind]
+
+    @cached_property
+    def gloo_streams(self) -> set[str]:
+        """The streams of the exchange threads that copy their messages to CPU memory."""
+        copies = (call.fields for call in self.calls("copy") if call.thread == EXCHANGE_THREAD)
+        return {stream for stream, direction, _bytes in copies if direction == "to_host"}
+
+    def is_of_gloo(self, call: Call) -> bool:
+        """Whether a thread that sends over Gloo has made a call. The loop doesn't wait for such a call."""
+        return call.thread == EXCHANGE_THREAD and (call.kind == "sync" or call.fields[0] in self.gloo_streams)
+
+    def save(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(gzip.compress(json.dumps(asdict(self)).encode(), compresslevel=1))
+
+    @staticmethod
+    def load(path: Path) -> "Recording":
+        saved = json.loads(gzip.decompress(path.read_bytes()))
+        kernels = {symbol: Kernel(*facts) for symbol, facts in saved.pop("kernels").items()}
+        return Recording(**saved, kernels=kernels)

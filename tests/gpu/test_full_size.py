@@ -1,0 +1,28 @@
+"""The calls and the bytes of a step for models of full size on two hosts, in a dry run of the mock GPU."""
+
+from __future__ import annotations
+
+import gpu
+import pytest
+
+from benchmarks.gpu.cases import Case
+from benchmarks.gpu.record.training import record
+from benchmarks.gpu.replay.counts import count
+
+pytestmark = [gpu.only_mock_gpu, pytest.mark.mock_nccl]
+
+
+def test_the_default_limits_its_waits_and_its_bytes_after_the_last_gradient() -> None:
+    counts = count(record(Case("llama1b", 2, "two_bits")))
+    assert 0 < counts.host_waits <= 210  # All are waits for NCCL.
+    assert 0 < counts.late_host_bytes <= 0.62 * counts.host_bytes
+    assert counts.operators <= 900 and counts.gloo_bytes == 0
+
+
+def test_a_delayed_spec_sends_only_the_bytes_of_the_link_through_gloo() -> None:
+    counts = count(record(Case("gpt2", 2, "late_updates")))
+    assert 0 < counts.gloo_bytes == counts.link_bytes
+
+
+def test_low_rank_limits_its_operators() -> None:
+    assert count(record(Case("llama1b", 1, "low_rank"))).operators <= 6300
