@@ -89,9 +89,9 @@ def sharded() -> str:
 
 
 def extrapolation() -> str:
-    sizes = (2, 4, 8)
+    sizes, names = (2, 4, 8), ("step", "step_with_fixed_processor_time")
     rows = [
-        [title(model, cluster), method.label, *(cell(by_gpus.get(gpus, {})) for gpus in sizes)]
+        [title(model, cluster), method.label, *(cell(by_gpus.get(gpus, {}), names) for gpus in sizes)]
         for model, cluster in COLUMNS
         for name, method in METHODS.items()
         if len(by_gpus := estimates_by_gpus(model, name, cluster)) > 1
