@@ -14,8 +14,8 @@ pytestmark = [gpu.only_mock_gpu, pytest.mark.mock_nccl]
 
 def test_the_default_limits_its_waits_and_its_bytes_after_the_last_gradient() -> None:
     counts = count(record(Case("llama1b", 2, "two_bits")))
-    assert 0 < counts.host_waits <= 210  # All are waits for NCCL.
-    assert 0 < counts.late_host_bytes <= 0.62 * counts.host_bytes
+    assert 0 < counts.host_waits <= 8  # All are waits for NCCL.
+    assert 0 < counts.late_host_bytes <= 0.3 * counts.host_bytes
     assert counts.operators <= 900 and counts.gloo_bytes == 0
 
 
