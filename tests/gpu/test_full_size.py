@@ -25,4 +25,4 @@ def test_a_delayed_spec_sends_only_the_bytes_of_the_link_through_gloo() -> None:
 
 
 def test_low_rank_limits_its_operators() -> None:
-    assert count(record(Case("llama1b", 1, "low_rank"))).operators <= 6300
+    assert count(record(Case("llama1b", 1, "low_rank"))).operators <= 2500

@@ -27,7 +27,7 @@ def operator_seconds(name: str, tensors: Sequence[str], card: rates.Card, share:
     operands = list(map(Operand.parse, tensors))
     passes_if_changed = 1 if any(word in name for word in ONLY_WRITE) else 2
     traffic = sum(each.bytes * (passes_if_changed if each.is_changed else 1) for each in operands)
-    function = name.removeprefix("aten::").partition(".")[0]
+    function = name.removeprefix("aten::").partition(".")[0].removesuffix("_")
     arithmetic = arithmetic_seconds(function, [each.shape for each in operands], card)
     return rates.SMALLEST_KERNEL + share * max(arithmetic, traffic / card.memory)
 
