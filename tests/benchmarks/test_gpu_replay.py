@@ -103,12 +103,6 @@ def test_the_bytes_of_nccl_with_eight_gpus(name: str, messages: str, is_sharded:
     assert nccl_traffic(recording.calls("nccl")[0], recording, gpus=8) == traffic
 
 
-def test_the_processor_time_of_a_group_grows_with_the_peers_in_the_host() -> None:
-    recording = recording_of(HALF, f"nccl side {SENDS} communicator >1:8 <1:8", is_sliced=True)
-    two, eight = (estimate(recording, CLUSTER._replace(gpus=gpus)).processor for gpus in (2, 8))
-    assert eight - two == pytest.approx(12 * rates.BEFORE_EVENT)
-
-
 def test_a_collective_without_a_cost_is_refused() -> None:
     with pytest.raises(ValueError, match="no cost for ncclGather"):
         count(recording_of(HALF, "nccl side ncclGather communicator >1:8"))

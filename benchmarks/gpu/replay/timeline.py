@@ -11,12 +11,10 @@ from typing import NamedTuple
 from benchmarks.gpu.recording import ALL, EXCHANGE_THREAD, Call, Recording
 from benchmarks.gpu.replay import rates
 from benchmarks.gpu.replay.kernel_times import kernel_seconds, operator_seconds
-from benchmarks.gpu.replay.traffic import SENDS, gloo_traffic, nccl_traffic, sends_of, unrecorded_messages
+from benchmarks.gpu.replay.traffic import SENDS, gloo_traffic, nccl_traffic, sends_of
 
 OF_UNSHARDED_TENSORS = ("split_with_sizes_copy", "chunk_cat")
 """FSDP's operators whose work doesn't shrink with more shards."""
-WAIT_FOR_MESSAGE = Call(EXCHANGE_THREAD, rates.BEFORE_EVENT / rates.PROCESSOR_FACTOR, "wait", [])
-"""The engine lets its stream wait for each message of a group, so a larger host needs more processor time."""
 
 
 class Estimate(NamedTuple):
@@ -164,8 +162,7 @@ class Timeline:
         rate = cluster.card.channel if name == SENDS and communicator in self._across_hosts else cluster.card.bus
         within_host, link = traffic.within_host / rate, traffic.link / cluster.link
         self.busy.update(within_host=within_host, link=link)
-        waits = unrecorded_messages(call, self._recording, cluster.gpus)
-        self._use_host(rates.NCCL_CALL + waits * self._processor_time(WAIT_FOR_MESSAGE))
+        self._use_host(rates.NCCL_CALL)
         start = max(self._host, self._clocks[stream], self._clocks[communicator])
         end = start + max(rates.BUS_LATENCY + within_host, cluster.latency + link if link else 0.0)
         self._clocks[stream] = self._clocks[communicator] = self._nccl_ends[stream] = end

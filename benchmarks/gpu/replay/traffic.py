@@ -45,15 +45,6 @@ def nccl_traffic(call: Call, recording: Recording, gpus: int) -> Traffic:
     raise ValueError(f"the replay has no cost for {name}; add one to {__name__}")
 
 
-def unrecorded_messages(call: Call, recording: Recording, gpus: int) -> float:
-    """Return how many more sends and receives a group has if the host has `gpus` GPUs."""
-    if call.fields[1] != SENDS or recording.gpus == 1:
-        return 0
-    devices = [int(message[1:].partition(":")[0]) for message in call.fields[3:]]
-    per_peer = sum(device < recording.gpus for device in devices) / (recording.gpus - 1)
-    return (gpus - recording.gpus) * per_peer
-
-
 def gloo_traffic(call: Call, recording: Recording, gpus: int) -> Traffic:
     link, loopback = map(int, call.fields[2:4])
     per_follower = loopback / max(1, recording.gpus - 1)
