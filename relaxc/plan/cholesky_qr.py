@@ -12,19 +12,19 @@ from torch import Tensor
 from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES
 
 SHIFTS, SHIFT_BASE = 3, 32
-"""The shifts are 32, 32² and 32³ rounding errors of the Gram matrix's norm. A long sum may need a larger one."""
+"""The shifts are 32, 32² and 32³ times eps times the Gram matrix's norm. Many rows may need one of the larger ones."""
 TOLERANCE = 1e-2
 """A larger error in a column counts as a breakdown. The usual error is below 1e-4."""
 
 
 def cholesky_qr(a: Tensor) -> Tensor:
-    """Return Q for each matrix of a batch. The columns of `a` must have the norm 1, and are overwritten.
+    """Return Q for each matrix of a batch. The columns of `a` must have unit norm, and are overwritten.
 
     A column that depends on earlier columns may get a norm below 1. If the factorization of a matrix breaks down, all
     its elements are NaN. Another method can't take over then, since the CPU would have to wait for the GPU.
     """
-    factors = torch.logspace(1, SHIFTS, SHIFTS, SHIFT_BASE, dtype=a.dtype, device=a.device)
-    shifts = factors.view(-1, 1, 1, 1) * torch.eye(a.shape[2], dtype=a.dtype, device=a.device)
+    multiples = torch.logspace(1, SHIFTS, SHIFTS, SHIFT_BASE, dtype=a.dtype, device=a.device)
+    shifts = multiples.view(-1, 1, 1, 1) * torch.eye(a.shape[2], dtype=a.dtype, device=a.device)
     q = a
     for _ in range(CHOLESKY_PASSES):
         q = torch.linalg.solve_triangular(_cholesky(q.mT @ q, shifts).mT, q, upper=True, left=False)

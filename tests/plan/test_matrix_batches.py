@@ -1,4 +1,4 @@
-"""The functions of matrices on batches, as a GPU runs them, and the windows of buckets that fill the batches."""
+"""The functions of matrices on batches, as a GPU runs them, and the cohorts of buckets that fill the batches."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_breakdown_gives_nan_in_its_own_matrix(error: float, monkeypatch: pyte
     assert found[0].isnan().all() and torch.equal(found[1], wanted[1])
 
 
-def test_a_window_of_whole_matrices_has_a_limited_size() -> None:
+def test_a_cohort_of_whole_matrices_has_a_limited_size() -> None:
     muon = manifest_of("algorithm a { grad = mean(grad)  weight -= lr * newton_schulz(grad + weight) }\nrelax with a")
     few, many, more = (
         count_memory(muon, [Parameter(n, str(n), (4096, 4096), "f32") for n in range(count)], 2).workspace

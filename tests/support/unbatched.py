@@ -8,7 +8,7 @@ from relaxc.worker.exchange.matrix_calls import MatrixCall
 
 
 def unbatched_arithmetic() -> AbstractContextManager[object]:
-    """Compute the matrices of each batch in turn, since a batch rounds differently. The buckets keep their windows."""
+    """Compute the matrices of each batch in turn, since a batch rounds differently. The buckets keep their cohorts."""
 
     def run_batch(_first: MatrixCall, calls: dict[Parameter, MatrixCall]) -> None:
         for parameter, call in calls.items():

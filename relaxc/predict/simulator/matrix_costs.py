@@ -10,7 +10,7 @@ from relaxc.plan import newton_schulz
 from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES, THIN, batches_of, is_batched
+from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES, THIN_RATIO, batches_of, is_batched
 from relaxc.predict.network import LinearCost
 
 
@@ -27,14 +27,14 @@ class MatrixCosts:
     svd: LinearCost
     """`singular`, by the operations of a thin SVD."""
     cholesky: LinearCost | None = None
-    """A pass of Cholesky QR on a batch, by the operations of its triangular solve. A CPU has no batches, and None."""
+    """A pass of Cholesky QR on a batch, by the operations of its triangular solve. It is None for a CPU."""
 
     @property
     def has_batches(self) -> bool:
         return self.cholesky is not None
 
     def seconds(self, kernel: FusedKernelPlan, members: Sequence[Parameter]) -> float:
-        """Return the time of a function of matrices for the parameters of a bucket or of a window."""
+        """Return the time of a function of matrices for the parameters of a bucket or of a cohort."""
         batches = batches_of(kernel, members) if self.has_batches and is_batched(kernel) else ([p] for p in members)
         return 0.0 if kernel.writes_scalars else sum(self._of_batch(kernel, each[0], len(each)) for each in batches)
 
@@ -49,7 +49,7 @@ class MatrixCosts:
             case "@":
                 inner = sizes[0][0 if plan.arguments[0].is_transposed else 1]
                 return seconds + self.product.at(2 * rows * inner * columns)
-            case "orthonormal" if self.cholesky is not None and long >= THIN * short:
+            case "orthonormal" if self.cholesky is not None and long >= THIN_RATIO * short:
                 work = count * long * short**2
                 products = (CHOLESKY_PASSES + 2) * self.product.at(2 * work)  # Two products check the result.
                 return seconds + products + CHOLESKY_PASSES * self.cholesky.at(work)
