@@ -35,7 +35,7 @@ GPU_KERNEL_SECONDS = 5e-11
 """The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
 their instructions, about 900 for each element, and not by memory bandwidth."""
 GPU_LOCAL_STEP_SECONDS = 1e-10
-"""The estimated time of a GPU for an element in a local step, whose kernels pass over the weights and the states."""
+"""The estimated seconds per element of a local step on a GPU. Its kernels read and write the weights and states."""
 
 
 class Candidate(NamedTuple):
@@ -112,7 +112,7 @@ class Workload:
     shards: int = 1
     """The processes of a host that exchange different shards over the same link."""
     per_host: int = 1
-    """The replicas on each of several hosts."""
+    """The number of replicas on each host, if there are several hosts."""
     has_gpu_kernels: bool = False
     rate: float = FASTEST_LINK
     """The bits per second of a host's link."""
@@ -145,7 +145,8 @@ class Workload:
         """
         sent, followers = self.exchange_bytes(candidate), self.per_host - 1
         elements = sum(each.elements for each in self.parameters)
-        results = (2 if self.hosts == 2 else 1) * sum(map(candidate.bytes_of, self.parameters))  # two hosts gather
+        # Two hosts take the route `gather`, so the result consists of both messages.
+        results = (2 if self.hosts == 2 else 1) * sum(map(candidate.bytes_of, self.parameters))
         if self.has_gpu_kernels:
             inner, forwarded = PCIE_RATE, 0.0
             added = GPU_LOCAL_STEP_SECONDS * elements + (results / inner if followers else 0.0)

@@ -22,7 +22,7 @@ from relaxc.plan.schedule.hosts_as_workers import planned_workers
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
-from relaxc.predict.host_rates import CHANNEL_RATE, GLOO_RATE, NCCL_CALL_SECONDS, NVLINK_RATE
+from relaxc.predict.host_rates import GLOO_RATE, NCCL_CALL_SECONDS, NCCL_SEND_RATE, NVLINK_RATE
 from relaxc.predict.network import LinearCost, Network
 from relaxc.predict.simulator.hardware import (
     Compute,
@@ -207,7 +207,9 @@ class Forecast:
     def _of_one_process(self, network: Network) -> Network:
         """Return the network as the simulated process sees it. On a CPU, `Processor.message` limits Gloo's rate."""
         profile = self._profile
-        network = replace(with_assumed_inner(network, profile, self._hosts), has_nccl_ring=self._has_nccl_ring(network))
+        network = replace(
+            with_assumed_nvlink(network, profile, self._hosts), has_nccl_ring=self._has_nccl_ring(network)
+        )
         network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
         if profile.device != "cuda" or network.has_nccl_ring:
             return network
@@ -220,12 +222,12 @@ class Forecast:
         if network.inner is None or network.offload is not None:
             each = 1 / GLOO_RATE
         elif network.has_nccl_ring:
-            each = max(network.inner.each, 1 / CHANNEL_RATE)
+            each = max(network.inner.each, 1 / NCCL_SEND_RATE)
         elif self._profile.device == "cuda":
             return replace(network, broadcast=LinearCost(NCCL_CALL_SECONDS, network.inner.each))
         else:
             each = network.inner.each
-        return replace(network, forward=LinearCost(0.0, (network.per_host - 1) * each))
+        return replace(network, forwarding=LinearCost(0.0, (network.per_host - 1) * each))
 
     def _has_nccl_ring(self, network: Network) -> bool:
         """Whether NCCL would run the all-reduces. The plan without any relaxation stands for torch's own DDP."""
@@ -244,8 +246,8 @@ def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) 
     return schedule_plan(decode(manifest), parameters, workers, rank=0)
 
 
-def with_assumed_inner(network: Network, profile: Profile, hosts: int) -> Network:
-    """Return the network with NVLink within hosts of several GPUs, unless it has a rate. One host uses `link`."""
+def with_assumed_nvlink(network: Network, profile: Profile, hosts: int) -> Network:
+    """Return the network with NVLink as the default of `inner`, if there are several hosts with several GPUs each."""
     if network.inner is None and profile.device == "cuda" and min(hosts, network.per_host) > 1:
         return replace(network, inner=LinearCost(0.0, 1 / NVLINK_RATE))
     return network

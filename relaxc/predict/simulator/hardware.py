@@ -286,11 +286,11 @@ class Links:
         self._copy(end + latency, run.sizes)
         return self._simulator.at(end + latency)
 
-    def forward(self, piece: QueuedPiece) -> Thread:
-        """Send the result of a piece to the followers, if the exchange does so."""
-        if self.network.forward is not None:
+    def forward_result(self, piece: QueuedPiece) -> Thread:
+        """Send the result of a piece to the followers, unless it is broadcast later."""
+        if self.network.forwarding is not None:
             start = max(self._simulator.now, self._out_free[True])
-            self._out_free[True] = end = start + self.network.forward.at(piece.result_bytes)
+            self._out_free[True] = end = start + self.network.forwarding.at(piece.result_bytes)
             self._simulator.spans.append(Activity("link", start, end, "forwarded within the host", piece.bucket))
             yield self._simulator.at(end)
 
@@ -456,7 +456,7 @@ class _Execution:
             slot = math.inf if queued.piece is None else index + next_phase * self._depth  # all-reduces end last
             heapq.heappush(self._in_flight, (slot, next_phase, index))
             return
-        yield from self._links.forward(queued)
+        yield from self._links.forward_result(queued)
         self._unfinished[queued.bucket] -= 1
         if not self._unfinished[queued.bucket]:
             self._simulator.set(self._work.completed[queued.bucket])

@@ -1,8 +1,8 @@
 """The NCCL broadcast by which a host's leader forwards the results that have reached it over Gloo.
 
-Gloo would send each result to each follower: with 8 GPUs, up to 14 times the bytes of the link. NCCL needs one order of
-all launches, which the arrival of a result doesn't give. So the training thread broadcasts a result when it is due.
-Until then only the leader has it, and only the leader's checkpoint.
+Gloo would send each result to each follower: with 8 GPUs, up to 14 times the bytes of the link. NCCL needs the same
+launch order on all processes, but a result may arrive at any time. So the training thread broadcasts it when it is due.
+Until then only the leader has the result, so a follower's checkpoint lacks it.
 """
 
 from __future__ import annotations

@@ -3,10 +3,11 @@
 For each bucket b, all processes launch the reduce-scatter of b, the exchange of b between the hosts, and the all-gather
 of b - GATHER_LAG. This order doesn't depend on when the gradients become ready, as NCCL requires.
 
-A stream can't tell an aborted NCCL kernel from a finished one, so after a failure a process may pass on wrong values.
-The last buckets, the *tail*, keep the receivers from using them. A process sends a bucket of the tail to other hosts
-only after its CPU has confirmed all sums so far, and all-gathers it only after its CPU has confirmed all means so far.
-Each process has elements in the tail, so no process completes a pass without the confirmations of all others.
+A stream can't tell an aborted NCCL kernel from a finished one, so after a failure a process may send wrong values.
+Only the CPU can *confirm* a kernel: it waits for it, and checks for an error. It does so only in the last buckets, the
+*tail*. A process confirms all reduce-scatters so far before it sends such a bucket to other hosts, and all exchanges so
+far before it all-gathers the bucket. Each process has elements in the tail, so no process completes a backward pass
+without the confirmations of all others.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ GATHER_LAG = 2
 
 
 class SideStream:
-    """Connects `mean` and `gradients`, whose engines must both use NCCL.
+    """The stream for the work within the host (`mean`) and between the hosts (`gradients`). Both must use NCCL.
 
     The caching allocator needs no `record_stream`: a pass keeps its gradients until the training stream has waited for
     this stream, and after an interrupted pass, `ConnectionThreads.stop` waits for it.
@@ -58,7 +59,9 @@ class SideStream:
             if ends_pass:
                 training.wait_stream(self.stream)
 
-    def gather_behind(self, sent: int) -> None:
+    def gather_earlier_bucket(self, sent: int) -> None:
         """Launch the all-gather that follows the exchange of bucket `sent`."""
-        if 0 <= (bucket := sent - GATHER_LAG) < self.mean.overlapped and self._gradients.receive_on_stream(bucket):
+        if 0 <= (bucket := sent - GATHER_LAG) < self.mean.overlapped_buckets and self._gradients.receive_on_stream(
+            bucket
+        ):
             self.mean.gather(bucket, self._gradients.passes)

@@ -81,7 +81,7 @@ class TransferCache:
         self._engine = engine
         self.hosts = hosts
         self.broadcast = broadcast
-        self.lacks_early_results = broadcast is not None and hosts is not None and hosts.is_follower
+        self.lacks_results_in_flight = broadcast is not None and hosts is not None and hosts.is_follower
         """Whether this process gets a result only when it is due."""
         self._messages: dict[Key, MessageStorage] = {}
         self._bound: dict[tuple[int, int], OrderedDict[Hashable, BoundTransfer]] = defaultdict(OrderedDict)

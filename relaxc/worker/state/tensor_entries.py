@@ -5,7 +5,7 @@ T is the index of a transfer in its program, or `grad` for the gradient exchange
 
     state/STATE        a state of the program
     saved/N.COPY       saved value N, if a delayed block reads it; zeros if no exchange in flight uses this copy
-    buffer/T.COPY      the decoded result of a delayed exchange; zeros likewise. A follower may leave it to its leader.
+    buffer/T.COPY      the decoded result of a delayed exchange; zeros likewise. Omitted if `lacks_results_in_flight`.
     codec/T.STATE      a state of the codec
     residual/T         the compression error of the worker's own messages
     owner/T            the compression error of the means that the worker encodes, for the elements that it owns
@@ -142,7 +142,7 @@ def entries(connection: Connection) -> Iterator[Entry]:
         for buffer in bound.memory.named():
             if buffer.temporary is not None and not outlives_iteration(bucket.program, buffer.temporary[0]):
                 continue
-            if buffer.kind == "buffer" and connection.programs.transfers.lacks_early_results:
+            if buffer.kind == "buffer" and connection.programs.transfers.lacks_results_in_flight:
                 continue
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
