@@ -102,7 +102,7 @@ CLUSTERS = {
 
 
 def clusters_of(case: Case, uses_gloo: bool) -> list[Cluster]:
-    """Return the clusters on which a run would make the calls of a case, apart from the number of its GPUs."""
+    """Return the clusters that a case's recording can estimate: with the same transport, and at least as many GPUs."""
     method = METHODS[case.method]
     ignores_latency = not method.spec or method.transport != "auto" or (uses_gloo and not case.has_long_link)
     return [

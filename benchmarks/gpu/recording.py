@@ -4,10 +4,10 @@ The training adds these notes to the log:
 
     step, backward, optimizer   The loop begins this part.
     model                       The model's code runs until the next `compute`.
-    blocks, goes_on             The host waits for an engine in between.
+    blocks, goes_on             The CPU waits for an engine between these two notes.
     gloo_send EXCHANGE BUCKET LINK_BYTES LOOPBACK_BYTES PHASES
-                                Gloo may send a bucket when the stream of the loop's next event reaches that event.
-    gloo_wait EXCHANGE BUCKET   The host has waited for this bucket. ALL stands for each exchange or each bucket.
+                                Gloo may send this bucket once the next event that the loop records has completed.
+    gloo_wait EXCHANGE BUCKET   The CPU has waited for this bucket. ALL stands for each exchange or each bucket.
 """
 
 import gzip

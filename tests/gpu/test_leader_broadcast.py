@@ -1,4 +1,4 @@
-"""A leader that exchanges over Gloo forwards the results over NCCL, with the bits of the CPU."""
+"""A leader that exchanges over Gloo forwards the results over NCCL. They match a run on CPUs bit for bit."""
 
 from __future__ import annotations
 

@@ -83,9 +83,8 @@ def on_a_side_stream(rank: int, _workers: int, wait: Wait | None) -> set[int]:
     """An exception interrupts the second pass. Its gradients are written again after the plan has stopped."""
     with removed(wait) as reached:
         with many_buckets.attached(gpu.use_device(rank), "nccl") as (model, relaxed):
-            with patch(
-                "relaxc.worker.exchange.equilibration.measures_norms", return_value=False
-            ):  # The CPU would wait.
+            # The CPU would wait for the norms, which could hide a race.
+            with patch("relaxc.worker.exchange.equilibration.measures_norms", return_value=False):
                 many_buckets.step(model, relaxed, 0)
             model.weights[1].register_hook(interrupt)
             with pytest.raises(InterruptedError):

@@ -1,4 +1,4 @@
-"""Lets the mock GPU compute the bits of a CPU for specs with matrices."""
+"""Lets the mock GPU match a CPU bit for bit in specs with matrices."""
 
 from contextlib import AbstractContextManager
 from unittest.mock import patch

@@ -58,7 +58,7 @@ MODELS = {
 
 
 class Layer(torch.autograd.Function):
-    """Takes `share` of a step's computation, which the log gives as one second. Its gradient has no values."""
+    """Takes `share` of a step's computation, whose total is one second in the log. Its gradient is uninitialized."""
 
     @staticmethod
     def forward(context: Any, values: torch.Tensor, weight: torch.Tensor | None, share: float) -> torch.Tensor:

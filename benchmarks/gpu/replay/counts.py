@@ -38,7 +38,7 @@ def count(recording: Recording) -> Counts:
 
 
 def host_waits(step: list[Call]) -> int:
-    """Count the waits. After each bucket that an engine has waited for, it lets the stream wait for an event."""
+    """Count the CPU's waits. While an engine blocks, the log has one `wait` for each bucket that it waits for."""
     waits, blocks = 0, False
     for call in step:
         if call.kind in ("blocks", "goes_on"):

@@ -7,7 +7,7 @@ from benchmarks.gpu.recording import HOSTS
 LAUNCH = 5e-6
 NCCL_CALL = 40e-6
 FORWARD_CALL, BACKWARD_CALL = 30e-6, 60e-6
-"""The host's time for the layer of one weight."""
+"""The CPU's time for the layer of one weight."""
 POLL = 70e-6
 """The time until the watchdog sees that NCCL has finished."""
 PROCESSOR_FACTOR = 0.25
@@ -19,7 +19,7 @@ SMALLEST_KERNEL = 3e-6
 FILLING_ELEMENTS = 1e6
 """A kernel of `fitted` gets no faster with fewer elements, since they don't fill the card."""
 QR_CALL, QR_COLUMN, QR_ELEMENT = 60e-6, 3e-6, 0.8e-9
-"""Fitted to published times of cuSOLVER: 0.26 ms for 512 x 64, and 32 ms for 4096 x 4096."""
+"""Derived from published times of cuSOLVER: 0.26 ms for 512 x 64, and 32 ms for 4096 x 4096."""
 SOLVER_CALL, SOLVER_COLUMN, SOLVER_SLOWDOWN = 50e-6, 2e-6, 10
 """A batch of Cholesky factorizations or triangular solves. The slowdown is relative to a product."""
 

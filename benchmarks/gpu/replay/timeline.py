@@ -1,6 +1,6 @@
-"""Estimates the time of a step: replays a recording with one clock for the host, for each stream, and for Gloo.
+"""Estimates the time of a step: replays a recording with one clock for the CPU, for each stream, and for Gloo.
 
-All ranks are alike and in step. The kernels of other streams delay the training stream, except for NCCL's kernels.
+All ranks are alike, and none is late. The kernels of other streams delay the training stream, except for NCCL's.
 The loop reads its loss after `backward()`, as Trainer does.
 """
 
@@ -29,7 +29,7 @@ class Estimate(NamedTuple):
 
 
 def recorded_time(call: Call) -> float:
-    """Return the host's seconds before a call. They depend on the machine of the recording, and on its load."""
+    """Return the CPU's seconds before a call. They depend on the machine of the recording, and on its load."""
     return rates.PROCESSOR_FACTOR * call.seconds
 
 
@@ -54,7 +54,7 @@ def estimate(
     timeline.busy.clear()
     for step in recording.steps[-recording.measured :]:
         timeline.replay(step, synchronizes)
-    # The last step may leave more bytes in flight than the first one has found.
+    # The bytes in flight may pile up during these few steps, but a long run can't be faster than the link.
     timeline.busy["step"] = max(timeline.now - start, timeline.busy["link"])
     return Estimate(*(timeline.busy[name] / recording.measured for name in Estimate._fields))
 
@@ -67,40 +67,40 @@ class Timeline:
         self._recording, self._cluster, self._processor_time = recording, cluster, processor_time
         self._share = recording.gpus / cluster.gpus if recording.is_divided else 1.0
         """The size of a shard or host slice on the cluster, relative to the recorded one."""
-        self._training = recording.calls("compute")[0].fields[0]
+        self._training_stream = recording.calls("compute")[0].fields[0]
         self._across_hosts = {call.fields[2] for call in recording.calls("nccl") if sends_of(call, recording)[1]}
         """The communicators that span both hosts."""
-        self._host = self._gloo = 0.0
+        self._cpu = self._gloo = 0.0
         self._clocks = defaultdict[str, float](float)
         """When each stream, event or communicator has finished its work."""
         self._nccl_ends = defaultdict[str, float](float)
-        """When the last kernel of NCCL ends that a stream or event follows."""
+        """For each stream or event, the end of the last NCCL kernel that it depends on."""
         self._side_kernels = deque[tuple[float, float]]()
         """The start and the end of the kernels of other streams that have yet to delay the training stream."""
         self._unsent: list[Call] = []
         self._arrivals: dict[tuple[str, str], float] = {}
         """When Gloo completes each bucket of each exchange."""
         self._layer_call = rates.FORWARD_CALL
-        self._blocks = False
+        self._is_blocked = False
 
     @property
     def now(self) -> float:
-        return max(self._host, self._clocks[self._training])
+        return max(self._cpu, self._clocks[self._training_stream])
 
     def replay(self, step: list[Call], synchronizes: bool) -> None:
         for call in step:
             if not self._recording.is_of_gloo(call):
-                self._use_host(self._layer_call if call.kind == "compute" else self._processor_time(call))
+                self._use_cpu(self._layer_call if call.kind == "compute" else self._processor_time(call))
                 getattr(self, f"_on_{call.kind}")(call)
             elif call.kind in ("kernel", "op"):  # Their place in the log is arbitrary, so only their duration counts.
-                getattr(self, f"_on_{call.kind}")(call._replace(fields=[self._training, *call.fields[1:]]))
+                getattr(self, f"_on_{call.kind}")(call._replace(fields=[self._training_stream, *call.fields[1:]]))
             elif call.kind == "record":  # An earlier event may have had the same address.
                 self._clocks[call.fields[1]] = self._nccl_ends[call.fields[1]] = 0.0
         if synchronizes:
-            self._host = max(self._host, *self._clocks.values())
+            self._cpu = max(self._cpu, *self._clocks.values())
 
-    def _use_host(self, seconds: float) -> None:
-        self._host += seconds
+    def _use_cpu(self, seconds: float) -> None:
+        self._cpu += seconds
         self.busy["processor"] += seconds
 
     # --- the loop
@@ -112,7 +112,7 @@ class Timeline:
         self._layer_call = rates.BACKWARD_CALL
 
     def _on_optimizer(self, _call: Call) -> None:
-        self._host = self.now
+        self._cpu = self.now
 
     def _on_model(self, _call: Call) -> None:
         """Do nothing. The note only separates the model's processor time from the time before it."""
@@ -120,13 +120,13 @@ class Timeline:
     # --- kernels
 
     def _launch(self, stream: str, seconds: float, resource: str) -> None:
-        self._use_host(rates.LAUNCH)
+        self._use_cpu(rates.LAUNCH)
         self.busy[resource] += seconds
-        start = max(self._host, self._clocks[stream])
+        start = max(self._cpu, self._clocks[stream])
         end = start + seconds
-        if stream != self._training:
+        if stream != self._training_stream:
             self._side_kernels.append((start, end))
-        while stream == self._training and self._side_kernels and self._side_kernels[0][0] < end:
+        while stream == self._training_stream and self._side_kernels and self._side_kernels[0][0] < end:
             first, last = self._side_kernels.popleft()
             end += max(0, last - max(first, start))
         self._clocks[stream] = end
@@ -156,14 +156,14 @@ class Timeline:
     # --- messages
 
     def _on_nccl(self, call: Call) -> None:
-        """Run a group after the communicator's last one. So each group that crosses the link pays its latency."""
+        """Run a group after the communicator's previous one. So each group that crosses the link pays its latency."""
         (stream, name, communicator, *_), cluster = call.fields, self._cluster
         traffic = nccl_traffic(call, self._recording, cluster.gpus)
         rate = cluster.card.channel if name == SENDS and communicator in self._across_hosts else cluster.card.bus
         within_host, link = traffic.within_host / rate, traffic.link / cluster.link
         self.busy.update(within_host=within_host, link=link)
-        self._use_host(rates.NCCL_CALL)
-        start = max(self._host, self._clocks[stream], self._clocks[communicator])
+        self._use_cpu(rates.NCCL_CALL)
+        start = max(self._cpu, self._clocks[stream], self._clocks[communicator])
         end = start + max(rates.BUS_LATENCY + within_host, cluster.latency + link if link else 0.0)
         self._clocks[stream] = self._clocks[communicator] = self._nccl_ends[stream] = end
 
@@ -182,13 +182,13 @@ class Timeline:
     def _on_gloo_wait(self, call: Call) -> None:
         for exchange, bucket in list(self._arrivals):
             if call.fields[0] in (exchange, ALL) and call.fields[1] in (bucket, ALL):
-                self._host = max(self._host, self._arrivals.pop((exchange, bucket)))
+                self._cpu = max(self._cpu, self._arrivals.pop((exchange, bucket)))
 
     # --- events and waits
 
     def _on_record(self, call: Call) -> None:
         stream, event = call.fields
-        self._clocks[event], self._nccl_ends[event] = max(self._host, self._clocks[stream]), self._nccl_ends[stream]
+        self._clocks[event], self._nccl_ends[event] = max(self._cpu, self._clocks[stream]), self._nccl_ends[stream]
         while self._unsent:
             self._send_over_gloo(self._unsent.pop(0), self._clocks[event])
 
@@ -196,15 +196,15 @@ class Timeline:
         stream, event = call.fields
         self._clocks[stream] = max(self._clocks[stream], self._clocks[event])
         self._nccl_ends[stream] = max(self._nccl_ends[stream], self._nccl_ends[event])
-        if self._blocks and call.thread != EXCHANGE_THREAD and self._nccl_ends[event] > self._host:
-            self._host = self._nccl_ends[event] + rates.POLL
+        if self._is_blocked and call.thread != EXCHANGE_THREAD and self._nccl_ends[event] > self._cpu:
+            self._cpu = self._nccl_ends[event] + rates.POLL
 
     def _on_sync(self, call: Call) -> None:
         (awaited,) = call.fields
-        self._host = max(self._host, *(self._clocks.values() if awaited == "device" else [self._clocks[awaited]]))
+        self._cpu = max(self._cpu, *(self._clocks.values() if awaited == "device" else [self._clocks[awaited]]))
 
     def _on_blocks(self, _call: Call) -> None:
-        self._blocks = True
+        self._is_blocked = True
 
     def _on_goes_on(self, _call: Call) -> None:
-        self._blocks = False
+        self._is_blocked = False
