@@ -29,6 +29,12 @@ DELAYED = {
 }
 UNDELAYED = {"local steps": "relax weights { every = 2 }", "gossip": "relax weights { topology = ring }"}
 """These specs take Gloo only on a link with a long latency."""
+READ_TWICE = """algorithm twice { step  let own = weight
+  let exact = mean(own)  let rough = mix(own, ring, compress = 8bit)
+  weight += (exact + rough - 2 * own) / 4
+  after 1 { weight += (exact + rough - 2 * own) / 8 } }
+relax with twice"""
+"""The delayed block has no wait, and so no broadcast. One of its results stays encoded."""
 STEPS, SAVED_AFTER = 7, 4
 
 
@@ -91,6 +97,11 @@ def resume(_rank: int, workers: int, spec: str) -> None:
 def test_a_follower_resumes_with_the_results_that_its_leader_has_saved(pool: Pool, family: str) -> None:
     gpu.needs_devices(3)
     pool.run(resume, 3, DELAYED[family])
+
+
+def test_a_follower_resumes_with_a_result_that_is_read_at_once_and_later(pool: Pool) -> None:
+    gpu.needs_devices(3)
+    pool.run(resume, 3, READ_TWICE)
 
 
 def train_until_the_error(rank: int, _workers: int, hosts: str) -> str:

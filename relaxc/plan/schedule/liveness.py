@@ -39,6 +39,12 @@ def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
     return plan.after >= 0 and not any(c.block == plan.after and c.asynchronous for c in program.control)
 
 
+def is_awaited_later(program: ProgramPlan, operand: Operand) -> bool:
+    """Return whether a delayed block waits for a temporary. It doesn't wait for a result that is also read at once."""
+    operations = (operation for path in program.paths for stage in path.stages.values() for operation in stage)
+    return any(operation.delayed and Operand.buffer(operation.number) == operand for operation in operations)
+
+
 def versions_in_flight(
     program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
 ) -> set[Version]:

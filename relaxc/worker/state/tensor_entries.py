@@ -23,8 +23,9 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from relaxc.plan.enums import WHOLE, OperandKind
+from relaxc.plan.manifest import Operand, ProgramPlan
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.liveness import Version, outlives_iteration
+from relaxc.plan.schedule.liveness import Version, is_awaited_later, outlives_iteration
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.worker.attach_results import Connection, ScheduledPlan
 from relaxc.worker.exchange import buffers
@@ -140,15 +141,19 @@ def entries(connection: Connection) -> Iterator[Entry]:
     for bound in connection.buckets:
         bucket = bound.bucket
         for buffer in bound.memory.named():
-            if buffer.temporary is not None and not outlives_iteration(bucket.program, buffer.temporary[0]):
-                continue
-            if buffer.kind == "buffer" and connection.programs.transfers.lacks_results_in_flight:
+            if buffer.temporary is not None and not _is_saved(connection, bucket.program, buffer.temporary[0]):
                 continue
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
             scale = connection.gradients.scale if has_scaled_residuals(bound) and buffer.kind in RESIDUAL_KINDS else 1.0
             scale = F8_SCALE if buffer.flat.tensor.dtype == F8 else scale
             yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
+
+
+def _is_saved(connection: Connection, program: ProgramPlan, temporary: Operand) -> bool:
+    """Whether this process saves a temporary. A follower leaves out the results that its leader will broadcast."""
+    is_left_out = connection.programs.transfers.lacks_results_in_flight and is_awaited_later(program, temporary)
+    return outlives_iteration(program, temporary) and not is_left_out
 
 
 def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:
