@@ -170,3 +170,17 @@ def test_the_efficiencies_are_for_the_number_of_hosts(
     text = prose(predict("--network", "5Mbps, 1ms", workers=hosts))
     assert f"steps with {workers} workers (late_updates, late_signs, low_rank" in text
     assert ("is extrapolated" in text) == (hosts > workers)
+
+
+def test_a_step_that_several_gpus_have_measured_includes_their_mean(
+    predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def output(processes: int, inner: str) -> str:
+        script = ScriptProfile(profile=replace(PROFILE, device="cuda"), is_wrapped=True, processes=processes)
+        monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
+        assert main.status(["predict", "--network", f"1Gbps, per_host=2, {inner}", "--hosts=2", "--", "true"]) == 0
+        return capsys.readouterr().out
+
+    steps = [re.findall(r"four_bits +\S+ +(\d+) ms", output(processes, "inner=1MB/s"))[0] for processes in (1, 2)]
+    assert int(steps[0]) - int(steps[1]) == pytest.approx(404, abs=5)
+    assert "assumed to have NVLink" in prose(output(2, "1ms"))

@@ -258,7 +258,7 @@ def with_host_mean(profile: Profile, network: Network) -> Profile:
 
     The gradients are averaged in the order in which they become ready, so the last mean follows the backward pass.
     """
-    if network.inner is None:
+    if network.inner is None or network.is_host_mean_measured:
         return profile
     parameters, times = parameters_of(profile), list(profile.parameters)
     end = 0.0
