@@ -10,7 +10,7 @@ OF_CARDS = {
     "channel": ("the same for sends of a communicator that spans hosts", 1e9, "GB/s"),
     "encode": ("`fitted` encodes an element, from its machine code", 1e-12, "ps"),
     "decode": ("`fitted` decodes an element", 1e-12, "ps"),
-    "qr_slowdown": ("the times of a QR below apply", 1, "times"),
+    "qr_slowdown": ("a QR takes the times below, multiplied by", 1, ""),
 }
 
 
@@ -21,7 +21,7 @@ def microseconds(*seconds: float) -> str:
 COMMON = {
     "a QR; each column; each element": microseconds(rates.QR_CALL, rates.QR_COLUMN, rates.QR_ELEMENT),
     "a batch of Cholesky factorizations or solves; each column": microseconds(rates.SOLVER_CALL, rates.SOLVER_COLUMN),
-    "their arithmetic": f"{rates.SOLVER_SLOWDOWN} times as slow as a product",
+    "the arithmetic of such a batch": f"{rates.SOLVER_SLOWDOWN} times as slow as a product",
     "the shortest kernel": microseconds(rates.SMALLEST_KERNEL),
     "the elements of `fitted` that fill a card": f"{rates.FILLING_ELEMENTS:,.0f}",
     "copies between CPU and GPU": f"{rates.PCIE / 1e9:g} GB/s",
@@ -29,7 +29,7 @@ COMMON = {
     "the payload of the link": f"{100 * rates.LINK_PAYLOAD:g} %",
     "the latency within a host; of a short link": microseconds(rates.BUS_LATENCY, rates.LINK_LATENCY),
     "the CPU launches a kernel; an NCCL group": microseconds(rates.LAUNCH, rates.NCCL_CALL),
-    "the CPU runs the layer of a weight forward; backward": microseconds(rates.FORWARD_CALL, rates.BACKWARD_CALL),
+    "the CPU's time for each parameter in the forward; the backward pass": microseconds(rates.FORWARD_CALL, rates.BACKWARD_CALL),
     "the CPU notices that NCCL has finished": microseconds(rates.POLL),
     "all other work of the CPU": f"{100 * rates.PROCESSOR_FACTOR:g} % of the recorded processor time",
     "or, as fixed times: before a kernel; before an event": microseconds(rates.BEFORE_KERNEL, rates.BEFORE_EVENT),
@@ -38,7 +38,7 @@ COMMON = {
 
 def assumed_rates() -> str:
     of_cards = {
-        text: "; ".join(f"{getattr(card, name) / scale:,g}" for card in rates.CARDS) + f" {unit}"
+        text: "; ".join(f"{getattr(card, name) / scale:,g}" for card in rates.CARDS) + f" {unit}".rstrip()
         for name, (text, scale, unit) in OF_CARDS.items()
     }
     cards = {"the cards, in the order of their values": "; ".join(card.name for card in rates.CARDS)}

@@ -18,7 +18,7 @@ PLOTTED = [("gpt2", CLUSTERS["gpt2"][1]), ("gpt2", CLUSTERS["gpt2"][2]), ("llama
 SHARDED = [name for name, method in METHODS.items() if method.is_sharded]
 COUNTS = {"kernels": "kernels", "operators": "operators", "nccl_groups": "NCCL groups", "host_waits": "host waits"}
 BYTES = {
-    "link_bytes": "MB of the host on the link",
+    "link_bytes": "MB that a host sends over the link",
     "gloo_bytes": "MB through Gloo",
     "host_bytes": "MB through NCCL within the host",
     "late_host_bytes": "of these, after the last gradient",
