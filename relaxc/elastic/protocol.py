@@ -27,6 +27,17 @@ from relaxc.worker.state.state import Progress
 LEFT = "it has left the run"
 
 
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The state with which a process has started. A run has the origin of the process whose state has begun it."""
+
+    identity: str = ""
+    """A random name that checkpoints keep. Unlike `View.run`, it outlasts the loss of all members and the store."""
+    iteration: int = 0
+    """The iteration of the loaded checkpoint, or 0."""
+    is_saved: bool = False
+    """Whether `identity` comes from the checkpoint. Otherwise the process has drawn it."""
+
+
 class Member(msgspec.Struct, frozen=True):
     """A process of the run."""
 
@@ -39,6 +50,7 @@ class Member(msgspec.Struct, frozen=True):
     min_workers: int = 1
     signature_hash: str = ""
     """A hash of its plan, model and optimizers."""
+    origin: Origin = Origin()
 
     @property
     def signature(self) -> tuple[int, int, str]:
@@ -66,6 +78,9 @@ class View(msgspec.Struct, frozen=True):
     """The id of the first member of view 1. It tells two runs apart that have the same name."""
     lost_iterations: int = 0
     """How many iterations the run had finished, if no member has its weights any more. The members then don't train."""
+    origin: Origin = Origin()
+    foreign: tuple[str, ...] = ()
+    """The ids of the members that have loaded a checkpoint of another run. They fail before they connect."""
 
     def __post_init__(self) -> None:
         if bool(self.number) != bool(self.members):  # a malformed view from the store
@@ -110,6 +125,17 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
         "RX0601",
         f"this worker differs in {next(details, 'its plan, model, optimizers or versions')}",
         "start it again with the plan, model, optimizers and versions of the others",
+    )
+
+
+def foreign_state(iteration: int, view: View) -> ExchangeError:
+    """Return the error for a process whose state of `iteration` doesn't come from the run of `view`."""
+    return ExchangeError(
+        "RX0654",
+        f"this worker has step {iteration} of another run than the one in the store, "
+        f"which is at step {view.iteration or view.lost_iterations}",
+        f"to join that run, move this worker's checkpoints away. To continue from step {iteration} instead, stop the "
+        "other workers, move their checkpoints away, restart the store, and start this worker first",
     )
 
 
@@ -316,13 +342,28 @@ class Tally:
         members = self.candidates
         hosts = list(dict.fromkeys(member.process.host for member in members))
         members.sort(key=lambda member: hosts.index(member.process.host))
-        iterations = {m.id: iteration for m in members if (iteration := self.reports[m.id]) is not None}
+        origin, foreign = self._compare_origins(members)
+        iterations = {m.id: n for m in members if (n := self.reports[m.id]) is not None and m.id not in foreign}
         of_old_members = [iterations[m.id] for m in self.view.members if iterations.get(m.id)]
         iteration = max(of_old_members or iterations.values(), default=0)
         # A view forms even without the weights of the run, since a worker resumes from a checkpoint after attach.
         has_weights = any(iterations.values()) or (bool(iterations) and not self.view.lost_iterations)
         lost_iterations = 0 if has_weights else self.run_iteration
-        return View(self.view.number + 1, tuple(members), iteration, self.view.run or members[0].id, lost_iterations)
+        run = self.view.run or members[0].id
+        return View(self.view.number + 1, tuple(members), iteration, run, lost_iterations, origin, foreign)
+
+    def _compare_origins(self, members: Sequence[Member]) -> tuple[Origin, tuple[str, ...]]:
+        """Return `origin` and `foreign` of the next view. Until the run has made a step, the furthest checkpoint wins.
+
+        A checkpoint without an identity may be the one from which the run began, so it is foreign only if it is ahead.
+        """
+        origin = self.view.origin
+        of_run = (m for m in members if m in self.view.members or m.origin.identity == origin.identity)
+        reached = max((self.reports[m.id] or 0 for m in of_run), default=0)
+        if not (self.view.number and (reached or self.run_iteration)):
+            origin = max((m.origin for m in members), key=lambda each: each.iteration)
+        others = (m for m in members if m.origin.identity != origin.identity)
+        return origin, tuple(m.id for m in others if m.origin.is_saved or 0 < reached < m.origin.iteration)
 
     def worst_connected(self) -> tuple[str, list[str]] | None:
         """Return the process to exclude because of broken links, and the processes at the other ends of these links.
@@ -350,4 +391,4 @@ def preferred_view(own: View, published: View, own_iteration: int, published_ite
         return own if own.number > published.number else published
     if own_iteration <= published_iteration:
         return published
-    return View(max(own.number, published.number + 1), own.members, own_iteration, own.run)
+    return View(max(own.number, published.number + 1), own.members, own_iteration, own.run, origin=own.origin)
