@@ -112,7 +112,7 @@ def reentrant_twice(rank: int, workers: int) -> None:
     model = Recomputed(True, 2)
     relaxed = loops.attach(loops.EXACT, model)
     sentence = loops.refused("RX0611", lambda: loops.backward(model, rank, 0))
-    assert "inner" in sentence and "use_reentrant=False" in sentence
+    assert "inner" in sentence and "use_reentrant=False" in sentence and "cached losses" in sentence
     relaxed._worker.connection.stop()
 
 
