@@ -245,11 +245,13 @@ class Agreement:
     def _check_request(self, tally: Tally, request: Request) -> None:
         """Raises an error if this process can't become a member of the next view. Logs a long wait."""
         timeout = self._limits.timeout
-        if tally.is_finished:  # a late worker would wait in vain, or train on from its old weights
+        # A late worker would wait in vain, or train on from its old weights.
+        if tally.is_finished and not tally.is_resumed_by(self._member):
             raise ExchangeError(
                 "RX0651",
                 "the run has finished without this worker: its members have called detach()",
-                "to begin a new run, restart the store, or pass another `run=` to membership() or ElasticCallback()",
+                "to continue it, first start a worker that has the checkpoint of its last step. "
+                "To begin a new run, restart the store, or pass another `run=` to membership() or ElasticCallback()",
             )
         if not self.view.accepts(self._member):
             raise self._refusal(self.view.members[0])

@@ -242,7 +242,7 @@ class Tally:
         self.next_view: View | None = None
         """The view after `view`, once the records determine it. Later records never change it."""
         self.is_finished = False
-        """Whether all members that are not lost have called detach(). No view follows then."""
+        """Whether all members that are not lost have called detach(). Only `is_resumed_by` ends this state."""
         self._asked_at: dict[str, int] = {}
         """For each process, the number of the last record that has named it as unreached."""
         self._applied_at = 0
@@ -271,9 +271,18 @@ class Tally:
         """
         return (self.links[id].seen if id in self.links else 0) < max(self._asked_at.get(id, 0), self._applied_at)
 
+    def is_resumed_by(self, member: Member) -> bool:
+        """Whether a new process has loaded the state with which the run has finished, as after an early stop."""
+        is_of_run = member.origin.identity == self.view.origin.identity and member.id not in self.present
+        return self.is_finished and is_of_run and member.origin.iteration >= max([1, *self.leaves.values()])
+
     def add(self, record: Record) -> None:
         """Apply a record. The records of a lost process are ignored until it applies again."""
         self.count += 1
+        if isinstance(record, Application) and self.is_resumed_by(record.member):
+            self.is_finished = False
+            for id in list(self.present):
+                self._lose(id, LEFT)
         if self.next_view is not None or self.is_finished:
             return
         match record:
