@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from relaxc.integrations.ddp.wrapper import DistributedDataParallel
     from relaxc.integrations.explicit.exchange import Exchange, comm_hook
     from relaxc.integrations.trainer.callback import ElasticCallback
+    from relaxc.integrations.trainer.checkpoints import last_checkpoint
     from relaxc.tools.simulate.task import SimulationTask
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "__version__",
     "comm_hook",
     "compile",
+    "last_checkpoint",
     "load",
     "membership",
 ]
@@ -49,6 +51,7 @@ _MODULES = {
     "comm_hook": "integrations.explicit.exchange",
     "ElasticBatchSampler": "elastic.sampler",
     "ElasticCallback": "integrations.trainer.callback",
+    "last_checkpoint": "integrations.trainer.checkpoints",
     "Membership": "elastic.membership",
     "Plan": "attach.plan",
     "AttachedPlan": "attach.attached_plan",

@@ -279,10 +279,7 @@ class Tally:
     def add(self, record: Record) -> None:
         """Apply a record. The records of a lost process are ignored until it applies again."""
         self.count += 1
-        if isinstance(record, Application) and self.is_resumed_by(record.member):
-            self.is_finished = False
-            for id in list(self.present):
-                self._lose(id, LEFT)
+        self._resume_if_asked(record)
         if self.next_view is not None or self.is_finished:
             return
         match record:
@@ -315,6 +312,12 @@ class Tally:
             self.is_finished = bool(remaining) and remaining <= self.done
         if not self.is_finished and self.has_ended and self.waiting_for is None:
             self.next_view = self._form_view()
+
+    def _resume_if_asked(self, record: Record) -> None:
+        if isinstance(record, Application) and self.is_resumed_by(record.member):
+            self.is_finished = False
+            for id in list(self.present):
+                self._lose(id, LEFT)
 
     def _lose(self, id: str, reason: str) -> None:
         if id in self.applicants:

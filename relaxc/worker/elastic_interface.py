@@ -29,6 +29,9 @@ class Recovery:
     def after_step(self, worker: BaseWorker, index: int) -> None:
         """After the step of optimizer `index`, also if it was skipped or aborted."""
 
+    def end_if_preempted(self, worker: BaseWorker) -> None:
+        """Between two steps, end the process if any process of this worker has received SIGTERM."""
+
     def before_detach(self) -> None:
         """Before the worker waits for its last exchanges."""
 

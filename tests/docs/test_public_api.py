@@ -57,7 +57,9 @@ DOCUMENTED_BY_TORCH = {
         "join_process_group", "register_comm_hook",
     )
 }  # fmt: skip
-CALLED_BY_TRAINER = {f"ElasticCallback.on_{event}" for event in ("train_begin", "optimizer_step", "train_end")}
+CALLED_BY_TRAINER = {
+    f"ElasticCallback.on_{event}" for event in ("train_begin", "optimizer_step", "prediction_step", "train_end")
+}
 PUBLIC = dict(public_functions())
 
 
@@ -143,7 +145,7 @@ def run_example(_rank: int, _workers: int, name: str, example: str, folder: str)
     return "".join(report)
 
 
-SLOW_EXAMPLES = {"ElasticCallback": pytest.mark.slow}
+SLOW_EXAMPLES = {"ElasticCallback": pytest.mark.slow, "last_checkpoint": pytest.mark.slow}
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=SLOW_EXAMPLES.get(name, ())) for name in PUBLIC])

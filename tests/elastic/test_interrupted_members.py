@@ -95,6 +95,21 @@ def test_a_run_whose_workers_were_all_lost_waits_for_a_checkpoint(run: Run, sign
 
 
 @pytest.mark.slow
+def test_a_worker_with_a_checkpoint_of_another_run_fails_alone(run: Run, tmp_path: Path) -> None:
+    run.job |= {"spec": "exact", "min_workers": 1}
+    run.arm()
+    earlier = run.start(saves=str(tmp_path / "checkpoints"), place="step", when=(2, 1), signal=SIGKILL)
+    run.until(lambda: earlier.events("fault"))
+    run.start_store()
+    run.until_members(live := run.start())
+    foreign = run.start(resumes=str(tmp_path / "checkpoints"), may_end=True)
+    run.until(lambda: foreign.status is not None and "has step 1 of another run" in live.stderr)
+    assert not foreign.events("attached")
+    run.until_members(live)
+    run.end(live)
+
+
+@pytest.mark.slow
 def test_consensus_warns_if_a_member_dies_in_it(run: Run) -> None:
     healthy, faulty = run.begin("updates", every=5, place="consensus", signal=SIGKILL, waits=True)
     due = {"event": "consensus", "iteration": run.processes.wait_for(faulty, "fault")["iteration"]}

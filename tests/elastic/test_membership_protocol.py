@@ -22,6 +22,7 @@ from relaxc.elastic.protocol import (
     LinkReport,
     Lost,
     Member,
+    Origin,
     Record,
     Report,
     Tally,
@@ -248,3 +249,27 @@ def test_malformed_lines_of_a_log_are_skipped() -> None:
     good = msgspec.json.encode(Report("A", 5))
     text = b"\n".join([b'{"type":"Unknown"}', good, b'{"type":"Lo', b"", b"\xff", b'{"type":"Done","member":1}', good])
     assert parse_log(text) == ([Report("A", 5)] * 2, 4)
+
+
+@pytest.mark.parametrize(
+    ("reached", "loaded", "is_foreign"),
+    [
+        (7, Origin("other", 20, True), True),
+        (7, Origin("other", 5, True), True),
+        (7, Origin("live", 20, True), False),
+        (7, Origin("drawn", 20), True),
+        (7, Origin("drawn", 5), False),
+        (0, Origin("other", 20, True), False),
+    ],
+)
+def test_only_a_run_without_a_step_takes_over_another_run(reached: int, loaded: Origin, is_foreign: bool) -> None:
+    joiner, live = Member("B", B.process, origin=loaded), View(1, (A,), origin=Origin("live"))
+    view = Tally(live, [Join(joiner, loaded.iteration), Report("A", reached)]).next_view
+    assert view is not None and view.foreign == ("B",) * is_foreign
+    assert view.origin == (live.origin if reached else loaded)
+
+
+def test_a_foreign_checkpoint_does_not_stand_in_for_lost_weights() -> None:
+    joiner = Member("B", B.process, origin=Origin("other", 20, True))
+    view = Tally(View(1, (A,), origin=Origin("live")), [Join(joiner, 20, 7), Lost("A", "B", "")]).next_view
+    assert view is not None and (view.foreign, view.lost_iterations) == (("B",), 7)

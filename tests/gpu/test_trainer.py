@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from families import hold_store
 from library_runs import train_and_resume
 from pool import Pool
 from ports import free_port
+from waiting import HANG, until
 
 import relaxc
 
@@ -72,3 +74,41 @@ def test_the_elastic_callback_goes_on_without_a_host(pool: Pool, tmp_path: Path,
     (step, error), (other_step, _), (last_step, _) = pool.run(while_a_host_fails, 3, tmp_path, free_port(), precision)
     assert step == other_step == STEPS > last_step
     assert error < 0.05
+
+
+def with_fsdp2(rank: int, _workers: int, folder: Path, ports: list[int]) -> torch.Tensor:
+    """Host 1 fails after two steps, and joins again once host 0 has saved. Return this rank's shard of the weights."""
+    import trainers
+
+    host, shard = divmod(rank, 2)
+    hold_store(rank, ports[2])
+    dist.barrier()
+    dist.destroy_process_group()
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[host]), RANK=str(shard), WORLD_SIZE="2")
+    os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE="2")  # accelerate selects the device by the local rank.
+
+    def train(fails: bool) -> torch.Tensor:
+        trainer = trainers.make_trainer(folder / str(host), use_cpu=False, bf16=True, fsdp=True, max_steps=4)
+        assert trainer.accelerator.is_fsdp2 and "nccl" in dist.get_backend()
+
+        def fail(*_: object) -> None:
+            if fails and trainer.state.global_step == 2:
+                raise Preempted
+
+        trainer.model.register_forward_pre_hook(fail)
+        address, plan = f"127.0.0.1:{ports[2]}", loops.plan("allreduce")
+        trainer.add_callback(relaxc.ElasticCallback(trainer, address, plan, min_workers=2, silent=HANG))
+        assert trainer.train().global_step == 4
+        return torch.cat([p.detach().to_local().flatten() for p in trainer.model.parameters()]).cpu()
+
+    with suppress(Preempted):
+        return train(fails=host == 1)
+    until(lambda: relaxc.last_checkpoint(folder / "0"))
+    return train(fails=False)
+
+
+def test_a_host_with_fsdp2_is_one_member(pool: Pool, tmp_path: Path) -> None:
+    gpu.needs_devices(4)
+    shards = pool.run(with_fsdp2, 4, tmp_path, [free_port() for _ in range(3)])
+    pool.close()  # The workers keep torchrun's variables, and accelerate's state.
+    assert torch.equal(torch.cat(shards[:2]), torch.cat(shards[2:]))

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import torch
 import transformers
 
 from relaxc.attach.scaler_hooks import MethodWrapper
 from relaxc.errors import ModelError
 
 TESTED_VERSIONS = ("5.24.0",)
-METHODS = ("_run_epoch", "_clip_grad_norm", "_load_rng_state", "_save_checkpoint", "get_batch_samples")
+METHODS = (
+    "_run_epoch", "_clip_grad_norm", "_get_grad_norm", "_get_num_items_in_batch", "_maybe_log_save_evaluate",
+    "_load_rng_state", "_save_rng_state", "_save_checkpoint", "get_batch_samples",
+)  # fmt: skip
 RUN_EPOCH_ARGUMENTS = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
 """The arguments of `Trainer._run_epoch` that select the first batch."""
-LOGGING_START_STEPS = ("_globalstep_last_logged", "_initial_global_step")
-"""The attributes that hold the steps since which Trainer averages its losses. They exist once training begins."""
+LOSS_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_total_loss_scalar")
+"""With `_tr_loss`, the attributes from which Trainer computes its mean losses. They exist once training begins."""
 
 RunEpoch = Callable[[int, int], None]
 """A function `run_epoch(epoch, skipped)` that skips the first `skipped` batches of `epoch` and trains on the rest."""
@@ -49,15 +53,18 @@ def has_own_loop(trainer: Any) -> bool:
     return type(trainer)._run_epoch is not transformers.Trainer._run_epoch
 
 
-def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> MethodWrapper:
+def wrap_epochs(
+    trainer: Any, hook: Callable[[RunEpoch, int, int], None], on_resume: Callable[[str], None]
+) -> MethodWrapper:
     """Call `hook` in place of each epoch. It gets a `RunEpoch`, the epoch, and the batches that Trainer would skip."""
-    require(trainer, *LOGGING_START_STEPS)
+    require(trainer, "_tr_loss", "_initial_num_input_tokens_seen", *LOSS_COUNTERS)
 
     def replaced(original: Callable[..., None], **arguments: Any) -> None:
         checkpoint = arguments["resume_from_checkpoint"]
         is_resumed = checkpoint is not None and arguments["epoch"] == arguments["epochs_trained"]
         if is_resumed:
             trainer._load_rng_state(checkpoint)
+            on_resume(checkpoint)
 
         def run_epoch(epoch: int, skipped: int) -> None:
             # Trainer skips batches only when it resumes, so os.devnull stands in for a checkpoint. This works because
@@ -70,23 +77,62 @@ def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> Met
     return MethodWrapper(trainer, "_run_epoch", replaced)
 
 
-def jump_to(trainer: Any, step: int) -> None:
-    """Set the trainer's step. The logged losses remain means over the steps that this host has made."""
-    for name in LOGGING_START_STEPS:
-        setattr(trainer, name, getattr(trainer, name) + step - trainer.state.global_step)
-    trainer.state.global_step = step
+def wrap_saves(trainer: Any, save: Callable[..., None], save_rng_state: Callable[..., None]) -> list[MethodWrapper]:
+    return [MethodWrapper(trainer, "_save_checkpoint", save), MethodWrapper(trainer, "_save_rng_state", save_rng_state)]
 
 
-def end_training(trainer: Any) -> None:
-    """Stop the training after a jump to its last step, and save the checkpoint that this step would have saved."""
-    trainer.control.should_training_stop = True
-    if trainer.args.save_strategy != "no":
-        trainer._save_checkpoint(trainer.model, trial=None)
+def save_checkpoint(trainer: Any) -> None:
+    trainer._save_checkpoint(trainer.model, trial=None)
+    trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
 
-def clip_gradients(trainer: Any) -> None:
-    if trainer.args.max_grad_norm > 0:
-        trainer._clip_grad_norm(trainer.model)
+def wrap_logged_norm(trainer: Any, replace: Callable[[Any], Any]) -> MethodWrapper:
+    def log(original: Callable[..., None], loss: Any, norm: Any, *arguments: Any, **keywords: Any) -> None:
+        original(loss, replace(norm), *arguments, **keywords)
+
+    return MethodWrapper(trainer, "_maybe_log_save_evaluate", log)
+
+
+def read_counters(trainer: Any) -> dict[str, Any]:
+    """Return the sums from which Trainer and TRL compute their logged values."""
+    return {name: getattr(trainer, name) for name in LOSS_COUNTERS} | {
+        "loss": trainer._tr_loss.item(),
+        "inputs": [trainer.state.num_input_tokens_seen, trainer.state.total_flos, trainer.current_flos],
+        "tokens of TRL": getattr(trainer, "_total_train_tokens", None),
+    }
+
+
+def set_input_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
+    state, before = trainer.state, trainer.state.num_input_tokens_seen
+    state.num_input_tokens_seen, state.total_flos, trainer.current_flos = counters["inputs"]
+    trainer._initial_num_input_tokens_seen += state.num_input_tokens_seen - before  # for the tokens per second
+    if counters["tokens of TRL"] is not None:
+        trainer._total_train_tokens = counters["tokens of TRL"]
+
+
+def set_loss_counters(trainer: Any, counters: Mapping[str, Any], added_loss: float = 0.0) -> None:
+    vars(trainer).update({name: counters[name] for name in LOSS_COUNTERS})
+    trainer._tr_loss.fill_(counters["loss"] + added_loss)
+
+
+def count_tokens_of_trl(trainer: Any, counters: Mapping[str, Any], batches: Sequence[Any]) -> None:
+    """Add all micro-batches of a step to TRL's `num_tokens`, which has counted only those that this host has run."""
+    if counters["tokens of TRL"] is not None and "input_ids" in batches[0]:
+        own = sum(batch.get("attention_mask", torch.ones_like(batch["input_ids"])).sum() for batch in batches)
+        trainer._total_train_tokens = counters["tokens of TRL"] + trainer.accelerator.gather(own).sum().item()
+        trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
+
+
+def loss_weight(trainer: Any, batches: Sequence[Any]) -> float:
+    """Return the weight of micro-batches in a step's loss: their labels if Trainer counts them, else their number."""
+    labels = trainer._get_num_items_in_batch(batches, trainer.args.device)
+    return len(batches) if labels is None or trainer.loss_is_scaled_for_ga is False else max(float(labels), 1.0)
+
+
+def clip_gradients(trainer: Any) -> Any:
+    """Clip the gradients as Trainer does, and return their norm."""
+    norm = trainer._clip_grad_norm(trainer.model) if trainer.args.max_grad_norm > 0 else None
+    return trainer._get_grad_norm(trainer.model, grad_norm=norm)
 
 
 def loss_divisor(trainer: Any) -> int:

@@ -5,6 +5,7 @@ A host fails by an exception here. benchmarks/fault_tolerance/trainer/ kills and
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from importlib.util import find_spec
@@ -309,12 +310,14 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         "load_best_model_at_end": with_evaluation | {"load_best_model_at_end": True},
         "a scheduler that follows a metric": with_evaluation | {"lr_scheduler_type": "reduce_lr_on_plateau"},
         "auto_find_batch_size": {"auto_find_batch_size": True},
+        "sync_ref_model": {},
         "ignore_data_skip": {"ignore_data_skip": True},
         "an optimizer with parameters that the model doesn't have": {},
     }
     messages = {}
     for name, changes in cases.items():
         trainer = trainer_for("plain", folder, **changes)
+        trainer.args.sync_ref_model = name == "sync_ref_model"
         if name == "EarlyStoppingCallback":
             trainer.add_callback(transformers.EarlyStoppingCallback())
         if name.startswith("an optimizer"):
@@ -322,9 +325,16 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         with pytest.raises(ModelError, match="RX0497") as caught:
             train(trainer, 1, FAMILIES["exact"])
         messages[name] = caught.value.message
-    with patch.object(transformers.TrainingArguments, "world_size", 2), pytest.raises(ModelError) as caught:
-        train(trainer, 1, FAMILIES["exact"])
-    messages["a launcher that starts 2 processes"] = caught.value.message
+    for name, local_size, has_fsdp in [("several hosts", "1", False), ("DDP", "2", False), ("FSDP1", "2", True)]:
+        with (
+            patch.object(transformers.TrainingArguments, "world_size", 2),
+            patch.dict(os.environ, LOCAL_WORLD_SIZE=local_size),
+            patch.object(trainer, "is_fsdp_enabled", has_fsdp),
+            pytest.raises(ModelError, match="RX0497") as caught,
+        ):
+            relaxc.ElasticCallback(trainer, "host:1", loops.plan(FAMILIES["exact"])).on_train_begin()
+        assert "fsdp" in str(caught.value.help)
+        messages[name] = caught.value.message
     with patch.object(transformers.Trainer, "_run_epoch", lambda _self: None), pytest.raises(ModelError) as caught:
         relaxc.ElasticCallback(trainer, "host:1")
     return messages | {f"a tested version ({transformers.__version__})": str(caught.value.help)}

@@ -113,7 +113,7 @@ def cause_fault(job, log, relaxed, *saved):
 
 def pause_for_leave(membership, log):
     """After a SIGTERM, pause where the product only leaves the other workers some time: see test_sick_members.py."""
-    if membership._end.terminated_at is not None and not log.told("go"):
+    if membership.end.terminated_at is not None and not log.told("go"):
         log.wait_for("go")
     if membership.iteration >= membership.current.last_iteration:
         log("last iteration")

@@ -1,0 +1,84 @@
+"""Saves Trainer's checkpoints so that an incomplete or a foreign one is recognized, and finds the last complete one."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from relaxc.base.log import logger
+from relaxc.elastic.membership import Membership
+from relaxc.integrations.trainer import internals
+from relaxc.model.training_objects import parameters_of
+
+STATE_FILE = "trainer_state.json"
+"""The file that Trainer writes last."""
+IDENTITY_FILE = "relaxc_run.txt"
+"""The file with the run's identity. With FSDP2, Trainer saves the optimizer without relaxc's entry."""
+
+
+def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
+    """Find the last complete checkpoint of a Trainer. Unlike `get_last_checkpoint`, it skips an interrupted save.
+
+    Args:
+        folder: The trainer's `output_dir`, which need not exist.
+
+    Returns:
+        The path of the checkpoint, or None if there is none.
+
+    Example:
+        >>> trainer.train(resume_from_checkpoint=relaxc.last_checkpoint(trainer.args.output_dir)).global_step
+        {...}
+        2
+    """
+    complete = {}
+    for path in Path(folder).glob(f"checkpoint-*/{STATE_FILE}"):
+        with suppress(ValueError):  # The file is truncated, or the folder was renamed.
+            json.loads(path.read_text())
+            complete[int(path.parent.name.removeprefix("checkpoint-"))] = str(path.parent)
+    return complete[max(complete)] if complete else None
+
+
+class Checkpoints:
+    """Wraps each save of a Trainer. All processes of a host call its methods together."""
+
+    def __init__(self, trainer: Any, member: Membership) -> None:
+        self._trainer, self._membership = trainer, member
+        self._saved_step = trainer.state.global_step
+        self.wrappers = internals.wrap_saves(trainer, self._save, self._save_rng_state)
+
+    def read_identity(self, checkpoint: str) -> None:
+        with suppress(FileNotFoundError):
+            self._membership.saved_identity = Path(checkpoint, IDENTITY_FILE).read_text()
+
+    def save_once(self) -> None:
+        """Save the current step, unless it is saved already."""
+        if (step := self._trainer.state.global_step) != self._saved_step:
+            internals.save_checkpoint(self._trainer)
+            if self._trainer.args.should_save:
+                logger.info("step %d is saved, since this host has to stop or wait", step)
+
+    def _save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        args, step, member = self._trainer.args, self._trainer.state.global_step, self._membership
+        folder = Path(args.output_dir, f"checkpoint-{step}")
+        if not (optimizer := self._trainer.optimizer).state:  # Otherwise FSDP2's save would step it to create a state.
+            optimizer.state.update({parameter: {} for parameter in parameters_of(optimizer)})
+        with member.end.saving():
+            if args.should_save:
+                folder.mkdir(parents=True, exist_ok=True)
+                (folder / STATE_FILE).unlink(missing_ok=True)
+                (folder / IDENTITY_FILE).write_text(member.saved_identity or member.current.view.origin.identity)
+            original(*arguments, **keywords)
+            member.replica.any(False)  # If a shard ended earlier, torchrun would end the shard that writes.
+        self._saved_step = step
+
+    def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
+        """Write the last file before `STATE_FILE`, and wait until the files of all shards are on the disk."""
+        original(folder)
+        self._membership.replica.any(False)
+        for path in filter(Path.is_file, Path(folder).rglob("*")):
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
