@@ -75,13 +75,25 @@ class Cluster:
         self._restart_times.pop(host, None)
         settings = replace(self._settings, attempt=self.attempt, host=host, replica_port=next(self._ports), **changes)
         shards = [replace(settings, shard=shard) for shard in range(self.case.shards)]
-        self._members[host] = [_started(worker.main, shard, self.hosts.namespaces[host]) for shard in shards]
+        self._members[host] = [self.start_shard(shard) for shard in shards]
+
+    def start_shard(self, settings: Settings) -> BaseProcess:
+        return self.spawn(worker.main, settings, self.hosts.namespaces[settings.host])
+
+    def spawn(self, function: Callable[..., None], *arguments: Any) -> BaseProcess:
+        # A process has only one fork server. If an import set this, it would replace the modules that tests preload.
+        PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])
+        process = PROCESSES.Process(target=function, args=arguments, daemon=True)
+        process.start()
+        return process
 
     def start_store(self) -> None:
-        self.store = _started(_serve_store, self.hosts.namespaces[self.store_host], self.folder / "store.log")
+        self.store = self.spawn(_serve_store, self.hosts.namespaces[self.store_host], self.folder / "store.log")
 
     def append_to_store(self, key: str, text: str) -> None:
-        _started(_append_to_store, self.hosts.namespaces[self.store_host], self.folder / "store.log", key, text).join()
+        self.spawn(
+            _append_to_store, self.hosts.namespaces[self.store_host], self.folder / "store.log", key, text
+        ).join()
 
     def pids(self, host: int) -> list[int]:
         """Return the running processes of a member."""
@@ -168,11 +180,3 @@ class Cluster:
             for line in lines:
                 bisect.insort(self._rows, Row(*json.loads(line)))
         return self._rows[bisect.bisect(self._rows, (since,)) :]
-
-
-def _started(function: Callable[..., None], *arguments: Any) -> BaseProcess:
-    # A process has only one fork server. If an import set this, it would replace the modules that the tests preload.
-    PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])
-    process = PROCESSES.Process(target=function, args=arguments, daemon=True)
-    process.start()
-    return process
