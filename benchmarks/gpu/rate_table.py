@@ -29,7 +29,7 @@ COMMON = {
     "the payload of the link": f"{100 * rates.LINK_PAYLOAD:g} %",
     "the latency within a host; of a short link": microseconds(rates.BUS_LATENCY, rates.LINK_LATENCY),
     "the CPU launches a kernel; an NCCL group": microseconds(rates.LAUNCH, rates.NCCL_CALL),
-    "the CPU's time for each parameter in the forward; the backward pass": microseconds(rates.FORWARD_CALL, rates.BACKWARD_CALL),
+    "CPU time per weight: forward; backward": microseconds(rates.FORWARD_CALL, rates.BACKWARD_CALL),
     "the CPU notices that NCCL has finished": microseconds(rates.POLL),
     "all other work of the CPU": f"{100 * rates.PROCESSOR_FACTOR:g} % of the recorded processor time",
     "or, as fixed times: before a kernel; before an event": microseconds(rates.BEFORE_KERNEL, rates.BEFORE_EVENT),
