@@ -1,4 +1,6 @@
 // The functions of libnccl that torch calls. NVIDIA's header checks their signatures.
+#include <sys/mman.h>
+
 #include <nccl.h>
 #include <unistd.h>
 
@@ -65,7 +67,11 @@ struct Collective {
 ncclResult_t add_collective(ncclComm_t comm, cudaStream_t stream, const Collective& collective) {
   const auto bytes_of = [&](int rank) { return collective.source == all_ranks || collective.source == rank ? collective.part_bytes : 0; };
   const auto input_for = [&](int rank) { return storage_of(collective.input) + (collective.scatters ? rank * collective.part_bytes : 0); };
-  const std::shared_ptr<char[]> parts(new char[comm->size * collective.part_bytes]);
+  // The pages aren't reserved, since the parts of a dry run may exceed the machine's memory. mmap refuses a size of 0.
+  const size_t mapped = comm->size * collective.part_bytes + 1;
+  void* pages = mmap(nullptr, mapped, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (pages == MAP_FAILED) return ncclSystemError;
+  const std::shared_ptr<char[]> parts(static_cast<char*>(pages), [mapped](char* first) { munmap(first, mapped); });
   const size_t own_bytes = bytes_of(comm->rank);
   NcclKernel kernel{collective.name, &stream_of(stream)};
   kernel.accesses = {{collective.input, own_bytes * (collective.scatters ? comm->size : 1), false}, {collective.output, collective.output_bytes, true}};
