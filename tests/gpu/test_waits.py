@@ -19,7 +19,8 @@ from waiting import until
 from relaxc.build import native
 from relaxc.build.runtime_library import build_runtime
 
-pytestmark = gpu.only_mock_gpu
+# An abort of the real NCCL waits for the whole device, which would hide the removal of a wait that follows it.
+pytestmark = [gpu.only_mock_gpu, pytest.mark.mock_nccl]
 
 
 def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wait | None) -> set[int]:
