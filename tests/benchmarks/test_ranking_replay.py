@@ -1,0 +1,43 @@
+"""The ranking of `relaxc predict` against the replayed steps of benchmarks/gpu/. Both are estimates."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+import pytest
+
+from benchmarks.gpu.cases import CLUSTERS
+from benchmarks.gpu.record.models import MODELS
+from benchmarks.gpu.replay.rates import LINK_LATENCY, Cluster
+from benchmarks.gpu.step_tables import best_estimate
+from relaxc.model.profile import estimated_profile
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.efficiency import DDP
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import RECOMMENDED, Target, rank
+
+CASES = [
+    pytest.param(model, cluster, id=f"{model}, {cluster.name}")
+    for model in ("gpt2", "llama1b")
+    for cluster in CLUSTERS[model]
+    if cluster.latency == LINK_LATENCY
+]
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize(("model", "cluster"), CASES)
+def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, cluster: Cluster) -> None:
+    """The prediction gets no rate of the card. Plans are compared by their time to a loss."""
+    weights = chain.from_iterable(MODELS[model][0])
+    parameters = [Parameter(n, str(n), each.shape, "f32", roles=each.roles) for n, each in enumerate(weights)]
+    profile = estimated_profile(parameters, best_estimate(model, "alone", cluster)["step"] / 1e3, "cuda")
+    network = parse_network(f"{cluster.gbit}Gbps, {1e6 * cluster.latency:g}us, per_host={cluster.gpus}")
+    ranking = rank(Target(profile, network, 2 * cluster.gpus))
+    replayed = {
+        spec: best_estimate(model, "ddp" if spec == DDP else spec, cluster)["step"] / plan.efficiency.median
+        for spec, plan in ranking.plans.items()
+    }
+    assert replayed[ranking.best.spec] <= 1.15 * min(replayed.values()), replayed
+    if suggested := ranking.much_faster(RECOMMENDED):
+        assert replayed[suggested.spec] < replayed[ranking.autotuned.spec], replayed
