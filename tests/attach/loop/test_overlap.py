@@ -15,6 +15,7 @@ import torch.distributed as dist
 from cases import one_in
 from pool import Pool
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 from waiting import drain, until
 
@@ -164,6 +165,23 @@ def same_bits_with_shards(_rank: int, _workers: int) -> None:
 @pytest.mark.slow
 def test_the_overlap_changes_no_bit_of_a_sharded_model(pool: Pool) -> None:
     pool.run(same_bits_with_shards, 4)
+
+
+def order_under_fsdp(_rank: int, workers: int) -> list[str]:
+    mesh = dist.init_device_mesh("cpu", (workers, 1), mesh_dim_names=("replicate", "shard"))
+    model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(4)))
+    for unit in (model[1], model[2], model):
+        fully_shard(unit, mesh=mesh["shard"])
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan("allreduce").attach(model, optimizer, group=mesh["replicate"], sample=torch.ones(1, 4))
+    model(torch.ones(1, 4)).sum().backward()
+    optimizer.step()
+    relaxed.detach()
+    return [p.name for bucket in relaxed._worker.scheduled.schedule.buckets for p in bucket.members]
+
+
+def test_the_last_layer_is_sent_late_if_it_belongs_to_the_root_unit_of_fsdp(pool: Pool) -> None:
+    assert pool.run(order_under_fsdp, 2)[0] == ["2.weight", "1.weight", "3.weight", "0.weight"]
 
 
 def lone_consensus(rank: int, _workers: int) -> None:
