@@ -36,10 +36,11 @@ def test_the_stub_has_the_parameters_of_each_method() -> None:
         methods: dict[str, list[list[str]]] = {}
         for method in (node for node in owner.body if isinstance(node, ast.FunctionDef)):
             if "property" not in map(ast.unparse, method.decorator_list):
-                unnamed = [f"arg{n}" for n in range(len(method.args.posonlyargs) - 1)]
+                unnamed = [f"arg{n}" for n in range(sum(a.arg != "self" for a in method.args.posonlyargs))]
                 methods.setdefault(method.name, []).append(
                     unnamed + [a.arg for a in method.args.args if a.arg != "self"]
                 )
         for name, overloads in methods.items() if not owner.decorator_list else ():
-            signatures = re.findall(rf"{name}\(self: (.*)\) ->", getattr(getattr(native, owner.name), name).__doc__)
-            assert [re.findall(r", (\w+): ", text) for text in signatures] == overloads, f"{owner.name}.{name}"
+            signatures = re.findall(rf"{name}(\(.+)\) ->", getattr(getattr(native, owner.name), name).__doc__)
+            found = [re.findall(r"(?:^\(|, )(?!self:)(\w+): ", text) for text in signatures]
+            assert found == overloads, f"{owner.name}.{name}"
