@@ -32,6 +32,12 @@ class Weights(nn.Module):
     def __init__(self, parameters: Sequence[Parameter], device: torch.device | str) -> None:
         super().__init__()
         self.weights = nn.ParameterList(torch.zeros(p.shape, device=device) for p in parameters)
+        # The roles must be those of the count, since an embedding gets no scales.
+        self.embeddings = nn.ModuleList()
+        for parameter, weight in zip(parameters, self.weights, strict=True):
+            if "embedding" in parameter.roles:
+                self.embeddings.append(nn.Embedding(*parameter.shape, device="meta"))
+                self.embeddings[-1].weight = weight
 
     def forward(self, whole: bool) -> torch.Tensor:
         return torch.stack([weight.sum() for weight in (self.weights if whole else [self.weights[-1]])]).sum()
