@@ -76,8 +76,8 @@ def test_with_a_model_the_buckets_follow_its_graph(capsys: pytest.CaptureFixture
     schedule = out[out.index("the buckets follow") : out.index("embed it")].splitlines()
     order, _header, *rows = schedule
     assert len(schedule) <= 11 and "FX graph" in order and "for this model" in out
-    assert re.fullmatch(r"  1 to \d .* output, other +layers\.0\.weight and \d more", rows[0]), out
-    assert "embedding" in rows[-1]
+    assert re.fullmatch(r"  0 to \d .* output, other +layers\.0\.weight and \d more", rows[0]), out
+    assert "embedding" in rows[-1] and int(rows[1].split()[0]) == int(rows[0].split()[2]) + 1
     sizes, sent = zip(*(map(float, re.findall(r"([\d.]+) MB", row)) for row in rows), strict=True)
     assert sum(sizes) == pytest.approx(21 * 4 * 1024**2 / 1e6, rel=0.01)
     assert sum(sent) == pytest.approx(1.5 * sum(sizes) / 8, rel=0.03), "4 workers send 1.5 times 4 of 32 bits"
@@ -86,4 +86,4 @@ def test_with_a_model_the_buckets_follow_its_graph(capsys: pytest.CaptureFixture
 def test_a_small_bucket_is_shown_in_bytes(capsys: pytest.CaptureFixture[str]) -> None:
     Path("small_model.py").write_text("import torch\nmodel = torch.nn.Linear(16, 16, bias=False)\n")
     assert status(["compile", "allreduce", "--model", "small_model:model"]) == 0
-    assert re.search(r"\n  1 +1,024 bytes +1,536 bytes ", capsys.readouterr().out)
+    assert re.search(r"\n  0 +1,024 bytes +1,536 bytes ", capsys.readouterr().out)
