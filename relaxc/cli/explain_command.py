@@ -25,6 +25,7 @@ class _Model(NamedTuple):
 def explain(
     spec: str,
     settings: dict[str, str],
+    ir: bool,
     model: str | None,
     sample: str | None,
     computation: float | None,
@@ -50,7 +51,7 @@ def explain(
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
         spec_commands.show(errors if counted is None else counted.warnings)
-        _print_program(program, counts, None if model is None else _read_model(model, sample))
+        _print_program(program, counts, None if model is None else _read_model(model, sample), ir)
         return 0
     if model is None or network is None or not counts:
         raise UsageError('a prediction takes --model, --computation, --network "1Gbps, 200us" and --workers')
@@ -66,7 +67,7 @@ def explain(
     clusters = [model_options.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
     profile = model_options.profile_of(model, sample, seconds, shards)
-    _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
+    _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure), ir)
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
         report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
@@ -82,11 +83,12 @@ def _read_model(option: str, sample: str | None) -> _Model:
     return _Model(parameters, trace.failure, trace)
 
 
-def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
+def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None, ir: bool) -> None:
     from relaxc.cli.explain import (
         explain,
         explain_efficiency,
         explain_guarantees,
+        explain_ir,
         explain_memory,
         explain_roles,
         explain_transport,
@@ -100,6 +102,9 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
     from relaxc.predict.traffic import gpt2_parameters
 
     paths = pipeline.to_paths(program.program)
+    if ir:
+        print(explain_ir(program.program, paths), end="")
+        return
     manifest = emit(program.program, paths, program.summaries, "", parameters=()).manifest
     print(explain(program.program, paths, program.summaries, counts or [2, 4, 8], counts), end="")
     if model is not None:
