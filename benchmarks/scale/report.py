@@ -67,8 +67,8 @@ def highlight() -> str:
     row, gossiping = _largest(), max(row["workers"] for row in PAIRINGS.rows())
     return (
         f"The [largest tested runs](docs/how-to/multi-host.md#many-workers) have {row['hosts']} emulated hosts with "
-        f"{row['per_host']} ranks each, and {gossiping} workers that gossip asynchronously "
-        "([results](benchmarks/scale/large_run.jsonl))."
+        f"{row['per_host']} ranks each ([results](benchmarks/scale/large_run.jsonl)), "
+        f"and {gossiping} workers that gossip asynchronously ([results](benchmarks/scale/pairings.jsonl))."
     )
 
 
