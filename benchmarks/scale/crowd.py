@@ -32,8 +32,8 @@ SLOWER_POLLS = {
     "relaxc.worker.asynchronous.barrier.POLL_INTERVAL": 0.5,
 }
 """A rank with a hundredth of a core would spend all its time on these polls. Each value is in seconds."""
-SEGMENTS_AT, SENT_BYTES_AT, TCP_INFO_BYTES = 152, 200, 232
-"""Offsets in Linux's `struct tcp_info`: of the received and the sent segments with data, and of the sent bytes."""
+SEGMENTS_AT, SENT_BYTES_AT, TCP_INFO_BYTES = 156, 200, 232
+"""Offsets in Linux's `struct tcp_info`: of the sent segments with data, and of the sent bytes."""
 
 
 def preload() -> None:
@@ -63,15 +63,14 @@ def crowded() -> Iterator[None]:
 
 
 def socket_counts() -> Counter[str]:
-    """Return the `sockets` to other ranks, the `packets` and `bytes` sent over them, and the store's `round_trips`."""
+    """Return the `sockets` to other ranks, and the `packets` and `bytes` sent over them."""
     counts, store_port = Counter[str](), int(os.environ["MASTER_PORT"])
     for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         with suppress(OSError), _as_socket(descriptor) as connection:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
-            received, sent = struct.unpack_from("II", info, SEGMENTS_AT)
-            if connection.getpeername()[1] == store_port:
-                counts.update(round_trips=received)
-            elif connection.getsockname()[1] != store_port:  # Rank 0 also has the other ends of the store's clients.
+            (sent,) = struct.unpack_from("I", info, SEGMENTS_AT)
+            # Rank 0 also has the other ends of the store's clients.
+            if store_port not in (connection.getpeername()[1], connection.getsockname()[1]):
                 counts.update(sockets=1, packets=sent, bytes=struct.unpack_from("Q", info, SENT_BYTES_AT)[0])
     return counts
 

@@ -1,4 +1,4 @@
-"""Trains the task of SwarmSGD's study with asynchronous specs on 8 and 64 real workers, and counts their pairings."""
+"""Trains the task of SwarmSGD's study with `swarm` on 8 and 64 real workers, and counts their pairings."""
 
 import time
 from functools import partial
@@ -8,13 +8,12 @@ import torch.distributed as dist
 
 import relaxc
 from benchmarks.papers.swarm_sgd import task
-from benchmarks.scale.crowd import Meter, crowded, of_all_ranks, socket_counts
+from benchmarks.scale.crowd import crowded, of_all_ranks
 from benchmarks.support.results import Results, Row
 from benchmarks.support.workers import on_workers
 
 RESULTS = Results.beside(__file__)
-SWARM, RING = "swarm", "relax weights { topology = ring, every = 4, delay = async }"
-STEPS = {SWARM: 160, "adpsgd": 40, RING: 40}
+SPEC, STEPS = "swarm", 160
 WORKERS = (8, 64)
 NETWORK = "1Gbps, 10ms"
 STEP_SECONDS = 0.4
@@ -24,26 +23,23 @@ RATE, RATES_OF_DDP = 0.02, (0.02, 0.04, 0.08, 0.16, 0.32)
 SEED = 0
 
 
-def train(plan: relaxc.Plan, steps: int, meter: Meter) -> Row:
+def train(plan: relaxc.Plan, steps: int) -> Row:
     module = task.new_model(SEED)
     model = relaxc.DistributedDataParallel(module, spec=plan, advise=False)
     optimizer = task.new_optimizer(module.parameters(), RATE)
     relaxed = model.attach(optimizer)
     batches = task.batches(dist.get_rank(), dist.get_world_size(), "equal", SEED)
-    before = meter.counts()
+    dist.barrier()
     for _ in range(steps):
         time.sleep(STEP_SECONDS)
         task.loss_of(model, next(batches)).backward()
         optimizer.step()
         optimizer.zero_grad()
-    own = socket_counts()["round_trips"] - before["round_trips"], relaxed.stats()["applied"]
+    pairings = relaxed.stats()["applied"]
     with relaxed.consensus(), torch.no_grad():
         loss = task.loss_of(module, task.images().held_out).item() if dist.get_rank() == 0 else 0
     model.detach()
-    ranks = of_all_ranks(own)
-    pairings = [count for _, count in ranks]
-    round_trips = sum(count for count, _ in ranks) / max(sum(pairings), 1)
-    return {"round_trips": round(round_trips, 1), "loss": round(loss, 3), "pairings": pairings}
+    return {"loss": round(loss, 3), "pairings": of_all_ranks(pairings)}
 
 
 def loss_of_ddp(workers: int, steps: int, rate: float) -> float:
@@ -63,11 +59,10 @@ def run(spec: str, workers: int, steps: int) -> Row:
     plan = relaxc.compile(spec)
     task.images()
     with crowded():
-        row = on_workers(partial(train, plan, steps, Meter(workers)), workers, NETWORK)
+        row = on_workers(partial(train, plan, steps), workers, NETWORK)
     return row | {"losses_of_ddp": {rate: loss_of_ddp(workers, steps, rate) for rate in RATES_OF_DDP}}
 
 
 def measure() -> None:
-    for spec, steps in STEPS.items():
-        for workers in WORKERS:
-            RESULTS.measure(partial(run, spec, workers, steps), spec=spec, workers=workers, steps=steps)
+    for workers in WORKERS:
+        RESULTS.measure(partial(run, SPEC, workers, STEPS), spec=SPEC, workers=workers, steps=STEPS)

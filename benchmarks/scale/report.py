@@ -10,9 +10,7 @@ from benchmarks.support.tables import table
 from relaxc.autotune.policy import TRIAL_STEPS
 from relaxc.tools.hosts.hosts import Link
 
-RANKS, PAIRINGS, LARGE_RUN, MEMBERS, ATTACH = Results.of_scripts(
-    __file__, "ranks", "pairings", "large_run", "members", "attach"
-)
+RANKS, PAIRINGS, LARGE_RUN, MEMBERS = Results.of_scripts(__file__, "ranks", "pairings", "large_run", "members")
 COSTS = {"packets": "packets in a step", "bytes": "bytes in a step", "sockets": "sockets"}
 
 
@@ -72,35 +70,8 @@ def highlight() -> str:
     )
 
 
-def highest_to_lowest(row: Row) -> float:
-    """Return the pairings of the highest quarter of the ranks, relative to those of the lowest quarter."""
-    quarter = row["workers"] // 4
-    return float(sum(row["pairings"][-quarter:]) / sum(row["pairings"][:quarter]))
-
-
 def _steps_for_a_round(row: Row) -> str:
     return f"{row['steps'] / mean(row['pairings']):.1f}"
-
-
-def pairings() -> str:
-    header = [
-        "spec",
-        "workers",
-        "steps per round",
-        "store round trips per round",
-        "top / bottom quarter",
-    ]
-    rows = (
-        [
-            f"`{row['spec']}`",
-            row["workers"],
-            _steps_for_a_round(row),
-            row["round_trips"],
-            f"{highest_to_lowest(row):.2f}",
-        ]
-        for row in PAIRINGS.rows()
-    )
-    return table(header, rows)
 
 
 def swarm_losses() -> str:
@@ -129,22 +100,11 @@ def members() -> str:
     return table(header, map(cells, MEMBERS.rows()))
 
 
-def attach() -> str:
-    row = ATTACH.one()
-    return (
-        f"With {row['replicas']:,} replicas of Llama 3 8B in {row['shards']} shards, a rank of `{row['spec']}` has "
-        f"{row['messages']:,} messages in a step. The ranks compare them by one hash each, and a rank decodes "
-        f"{row['decoded_bytes'] / 1e6:.1f} MB in `attach`."
-    )
-
-
-TEXTS = {text.__name__: text for text in (large_runs, largest_run, highlight, pairings, swarm_losses, members, attach)}
+TEXTS = {text.__name__: text for text in (large_runs, largest_run, highlight, swarm_losses, members)}
 SOURCES = {
     "large_runs": [LARGE_RUN],
     "largest_run": [LARGE_RUN],
-    "pairings": [PAIRINGS],
     "swarm_losses": [PAIRINGS],
     "members": [MEMBERS],
-    "attach": [ATTACH],
 }
 PLOTS = {"cost_of_a_rank": cost_of_a_rank}

@@ -72,22 +72,22 @@ class _Passes(torch.autograd.Function):
 
 
 class Accelerated(nn.Module):
-    """A chain of layers. With `reverse`, the layers are registered in the opposite order of their use.
+    """A chain of layers.
 
     Args:
         layers: For each layer, the shapes of its parameters and its number of multiplications. An embedding has 0.
         seconds: The time of a forward and a backward pass.
     """
 
-    def __init__(self, layers: Layers, seconds: float, reverse: bool = False) -> None:
+    def __init__(self, layers: Layers, seconds: float) -> None:
         super().__init__()
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
-        self.chain = [_class_of(shapes, work)(shapes, work / total, accelerator) for shapes, work in layers]
-        named = [(str(number), layer) for number, layer in enumerate(self.chain)]
-        self.layers = nn.ModuleDict(reversed(named) if reverse else named)
+        self.layers = nn.ModuleList(
+            _class_of(shapes, work)(shapes, work / total, accelerator) for shapes, work in layers
+        )
 
     def forward(self, loss: Tensor) -> Tensor:
-        for layer in self.chain:
+        for layer in self.layers:
             loss = layer(loss)
         return loss
 

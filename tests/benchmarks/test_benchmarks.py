@@ -15,7 +15,7 @@ import pytest
 
 import relaxc
 from benchmarks import publish
-from benchmarks.step_time.overhead import command_time
+from benchmarks.step_time.steps import overhead
 from benchmarks.support import command, plots
 from benchmarks.support.results import Results, commit_of
 
@@ -94,13 +94,13 @@ def test_a_benchmark_fails_only_if_a_run_fails(tmp_path: Path, monkeypatch: pyte
 
     published = []
     monkeypatch.setattr(command, "publish", published.append)
-    monkeypatch.setattr(command_time, "command_seconds", fail)
-    monkeypatch.setattr(sys, "argv", ["overhead"])
-    command.main("step_time.overhead", "command_time")  # Its run is saved.
-    monkeypatch.setattr(command_time, "RESULTS", Results(tmp_path / "results.jsonl"))
+    monkeypatch.setattr(overhead, "compare", fail)
+    monkeypatch.setattr(sys, "argv", ["steps"])
+    command.main("step_time.steps", "overhead")  # Its run is saved.
+    monkeypatch.setattr(overhead, "RESULTS", Results(tmp_path / "results.jsonl"))
     with pytest.raises(RuntimeError, match="the run failed"):
-        command.main("step_time.overhead", "command_time")
-    assert published == ["step_time.overhead"]
+        command.main("step_time.steps", "overhead")
+    assert published == ["step_time.steps"]
 
 
 def test_each_block_names_a_text() -> None:

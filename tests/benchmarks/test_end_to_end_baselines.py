@@ -119,7 +119,7 @@ def test_powersgd_has_its_fastest_rank_and_a_step_count_from_the_wide_model(netw
 def test_an_accumulating_step_sums_its_micro_batches_and_synchronizes_once() -> None:
     loop = times.EmulatedLoop([([(2, 2)], 1)], seconds=0, scale=1, micro_batches=8)
     loop.module = MagicMock(side_effect=loop.model)
-    expected, applied = 8 * loop.model.chain[0].gradients[0], []
+    expected, applied = 8 * loop.model.layers[0].gradients[0], []
     loop.optimizer.register_step_pre_hook(lambda *_: applied.append(loop.parameters[0].grad.clone()))
     loop.step()
     calls = [name for name, _, _ in loop.module.mock_calls]

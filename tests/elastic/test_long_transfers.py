@@ -1,7 +1,4 @@
-"""A state transfer may take longer than the timeouts, as long as it makes progress.
-
-benchmarks/fault_tolerance/slow_joins.py runs such transfers over a slow link, by the real clock.
-"""
+"""A state transfer may take longer than the timeouts, as long as it makes progress."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ def train(run: Run, setting: Setting) -> float:
             dist.all_reduce(parameter.data.div_(WORKERS))
         return round(run.task.problem.held_out_loss(loop.model), 5)
 
-    prepare({}, 1)
+    prepare([], 1)
     run.task.problem.held_out()  # loads the data once, for all forked workers
     return on_workers(on_worker, WORKERS)
 

@@ -110,7 +110,7 @@ def time_library(network: Network, setting: Setting) -> Row:
                 steps.append(seconds.item())
         return {"step": rounded(median(steps[1:])), "timed": [rounded(step) for step in steps[1:]]}
 
-    timing.prepare({}, SCALE)
+    timing.prepare([], SCALE)
     return on_cluster(cluster, on_worker)
 
 
@@ -129,7 +129,7 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int, micro_bat
         steps = TIMED_SECONDS / timing.mean_seconds(loop.step, 2, period)
         return {"step": timing.mean_seconds(loop.step, 0, period * math.ceil(steps / period))}
 
-    timing.prepare({spec: timing.Method(spec)}, scale)
+    timing.prepare([spec], scale)
     with matrices_at_full_size(scale):
         return on_cluster(cluster, on_worker, scale)["step"]
 

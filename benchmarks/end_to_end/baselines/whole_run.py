@@ -41,7 +41,7 @@ def measure() -> None:
 def check(task: Task) -> Row:
     """Return the estimated step time, and the seconds and the loss of the whole run."""
     spec, original = CHECKED_NETWORK.named, CHECKED_NETWORK.cluster
-    prepare({}, 1)
+    prepare([], 1)
     short = replace(task, steps=task.steps // 8)
     alone = _train(short, original, None)
     computing = alone["seconds"] / short.steps

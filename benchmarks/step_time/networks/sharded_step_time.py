@@ -16,6 +16,7 @@ from benchmarks.support.workers import on_workers
 
 RESULTS = Results.beside(__file__)
 HOSTS, SHARDS, NETWORK, ROUNDS = 2, 2, "100Mbps", 2
+LAYERS, WIDTH = 4, 1024
 HSDP = "HSDP"
 STEPS = {
     HSDP: 1,
@@ -39,22 +40,18 @@ class Layers(nn.Module):
         return x
 
 
-def device_mesh() -> DeviceMesh:
-    return init_device_mesh("cpu", (HOSTS, SHARDS), mesh_dim_names=("replicate", "shard"))
-
-
-def sharded_step(spec: str, mesh: DeviceMesh, layers: int, width: int, adam: bool = False) -> Callable[[], None]:
+def sharded_step(spec: str, mesh: DeviceMesh) -> Callable[[], None]:
     """Return a function that trains a new sharded model for one step."""
     torch.manual_seed(0)
-    model = Layers(layers, width)
+    model = Layers(LAYERS, WIDTH)
     for module in (*model.layers, model):
         fully_shard(module, mesh=mesh if spec == HSDP else mesh["shard"])
-    optimizer = (torch.optim.AdamW if adam else torch.optim.SGD)(model.parameters(), lr=1e-4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     if spec not in (HSDP, NO_EXCHANGE):
         relaxc.compile(spec).attach(model, optimizer, group=mesh["replicate"])
 
     def step() -> None:
-        x = torch.randn(8, width)
+        x = torch.randn(8, WIDTH)
         optimizer.zero_grad()
         nn.functional.mse_loss(model(x), x.sin()).backward()
         optimizer.step()
@@ -67,8 +64,8 @@ def mean_seconds(step: Callable[[], None], count: int) -> float:
 
 
 def step_seconds() -> Row:
-    mesh = device_mesh()
-    turns = {spec: partial(mean_seconds, sharded_step(spec, mesh, 4, 1024), count) for spec, count in STEPS.items()}
+    mesh = init_device_mesh("cpu", (HOSTS, SHARDS), mesh_dim_names=("replicate", "shard"))
+    turns = {spec: partial(mean_seconds, sharded_step(spec, mesh), count) for spec, count in STEPS.items()}
     return {"seconds": medians(turns, ROUNDS)}
 
 

@@ -5,7 +5,7 @@ Gloo's all-reduce has a fixed number of bytes in flight. A model that is scaled 
 
 from dataclasses import asdict
 
-from benchmarks.step_time.steps.timing import Cluster, Method, make_step, mean_seconds, on_cluster
+from benchmarks.step_time.steps.timing import Cluster, make_step, mean_seconds, on_cluster
 from benchmarks.support import training
 from benchmarks.support.gpt2 import gpt2
 from benchmarks.support.results import Results, Row
@@ -29,7 +29,7 @@ def predicted(device: str) -> float:
 
 
 def on_worker() -> Row:
-    step = make_step(Method(training.DDP), gpt2(1, CLUSTER.seconds), scale=1)
+    step = make_step(training.DDP, gpt2(1, CLUSTER.seconds), scale=1)
     return {"measured": mean_seconds(step, WARM_UP, TIMED)}
 
 

@@ -27,9 +27,9 @@ def processor_seconds(step: Step) -> float:
 
 def seconds_by_method() -> Row:
     steps = {}
-    for name, method in METHODS.items():
+    for name in METHODS:
         torch.manual_seed(0)
-        steps[name] = make_step(method, gpt2(SCALE, seconds=0), scale=1)
+        steps[name] = make_step(name, gpt2(SCALE, seconds=0), scale=1)
     return in_turns(steps, ROUNDS, processor_seconds)
 
 
