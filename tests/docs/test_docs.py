@@ -127,6 +127,16 @@ def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_the_guide_shows_the_output_of_predict(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    page = ROOT / "docs" / "how-to" / "choose-a-spec.md"
+    save(next(block for block in blocks(page) if block.file == "mine.py"), tmp_path / "mine.py")
+    (command,) = re.findall(r"^relaxc predict .*--model.*", page.read_text(), re.MULTILINE)
+    (shown,) = (block.text.removesuffix("...\n") for block in blocks(page) if "hosts would" in block.text)
+    assert run(command, tmp_path).stdout[: len(shown)] == shown
+
+
+@pytest.mark.slow
 def test_the_site_builds(tmp_path: Path) -> None:
     """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")
