@@ -5,8 +5,8 @@ Each folder of benchmarks/ that has result files also has a module `report` with
 - `TEXTS` maps a name to a function that returns Markdown. The text replaces the lines between
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
-- `SOURCES` maps the name of a text to its result files. Each table needs an entry. A line below the text
-  links to these files.
+- `SOURCES` maps the name of a text or a plot to its result files. Each table needs an entry. A line below the text
+  links to these files. If a spec has changed since its runs, the text or the plot says so.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 
 from benchmarks.support import plots
-from benchmarks.support.results import Results
+from benchmarks.support.results import Results, outdated_note
 
 ROOT = Path(__file__).resolve().parent.parent
 IMAGES = ROOT / "docs" / "images"
@@ -42,9 +42,9 @@ def documents() -> list[Path]:
 
 
 def links_to(sources: Sequence[Results], document: Path) -> str:
-    """Return the line that links from a document to result files."""
+    """Return the line that links from a document to result files, and names their changed specs."""
     links = (f"[{each.path.name}]({os.path.relpath(each.path, document.parent)})" for each in sources)
-    return f"*Results: {', '.join(links)}.*"
+    return f"*Results: {', '.join(links)}.* {outdated_note(sources)}".rstrip()
 
 
 def with_results(document: Path, selected: Sequence[str]) -> str:
@@ -69,7 +69,7 @@ def publish(*selected: str) -> None:
             path.write_text(new)
     for folder in selected:
         for name, draw in report(folder).PLOTS.items():
-            plots.save(draw, IMAGES / f"{name}.svg")
+            plots.save(draw, IMAGES / f"{name}.svg", report(folder).SOURCES.get(name, ()))
 
 
 if __name__ == "__main__":

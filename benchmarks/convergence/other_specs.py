@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 import relaxc
 from benchmarks.convergence.efficiency import steps_for
-from benchmarks.convergence.identity import identity
+from benchmarks.support.identity import identity
 from benchmarks.support.results import Results, Row, parse_arguments
 from benchmarks.support.trainer import TASKS, Trainer
 from benchmarks.support.workers import on_workers

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.convergence.identity import identity
 from benchmarks.convergence.training import EXACT_STEPS, Run, train
+from benchmarks.support.identity import identity
 from benchmarks.support.results import Results, Row, origin
 
 FOLDER = Path(__file__).parent

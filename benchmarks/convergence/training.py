@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
-from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.tasks import Task
+from benchmarks.support.identity import program_of
 from benchmarks.support.workers import on_workers
 from relaxc.predict.efficiency import ALONE, DDP
 from relaxc.tools.simulate import simulation

@@ -113,7 +113,7 @@ def with_torchft() -> Row:
 
 
 def measure() -> None:
-    RESULTS.measure(with_relaxc, library="relaxc")
+    RESULTS.measure(with_relaxc, kills_worker.SPEC, library="relaxc")
     RESULTS.measure(partial(in_environment, "torchft", __name__, {}), library="torchft")
 
 

@@ -133,4 +133,4 @@ def measure() -> None:
     os.environ["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # the hosts have no names, about which each connection would warn
     build_runtime()
     for workers in WORKERS:
-        RESULTS.measure(partial(kill_and_join, workers), workers=workers)
+        RESULTS.measure(partial(kill_and_join, workers), SPEC, workers=workers)

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from benchmarks.gpu.recording import HOSTS
 from benchmarks.gpu.replay.rates import A100, H100, RTX_4090, Cluster
+from benchmarks.support.identity import AUTOMATIC
 
 RING = "compress=8bit, topology=ring, delay=2"
 MODEL_NAMES = {"gpt2": "GPT-2", "resnet50": "ResNet-50", "llama1b": "Llama-1B", "llama8b": "Llama-8B"}
@@ -21,6 +22,13 @@ class Method(NamedTuple):
     is_automatic: bool = False
     """Whether the autotuner picks `spec`. Without a spec, it finds that the link is fast."""
     transport: str = "auto"
+
+    @property
+    def specs(self) -> list[str]:
+        """The specs on which a recording depends."""
+        if self.is_automatic:
+            return [AUTOMATIC]
+        return [self.spec] if self.spec else []
 
     @property
     def is_sharded(self) -> bool:

@@ -76,4 +76,5 @@ def in_new_processes(spec: str) -> Row:
 
 def measure() -> None:
     for spec in STEPS:
-        RESULTS.measure(partial(in_new_processes, spec), spec=spec)
+        specs = [] if spec == DDP else [spec]
+        RESULTS.measure(partial(in_new_processes, spec), *specs, spec=spec)

@@ -10,7 +10,7 @@ from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
-from benchmarks.gpu.cases import CASES, Case, clusters_of
+from benchmarks.gpu.cases import CASES, METHODS, Case, clusters_of
 from benchmarks.gpu.recording import HOSTS, Recording
 from benchmarks.gpu.replay.counts import count
 from benchmarks.gpu.replay.rates import Cluster
@@ -55,7 +55,7 @@ def recorded(case: Case) -> Row:
 
 def measure(cases: list[Case] = CASES) -> None:
     for case in cases:
-        RESULTS.measure(partial(recorded, case), case=case.name)
+        RESULTS.measure(partial(recorded, case), *METHODS[case.method].specs, case=case.name)
 
 
 def main() -> None:

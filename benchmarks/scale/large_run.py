@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.scale.crowd import Meter, crowded, of_all_ranks, socket_counts
+from benchmarks.support.identity import AUTOMATIC
 from benchmarks.support.results import Results, Row
 from benchmarks.support.traffic import parse_traffic
 from benchmarks.support.workers import on_workers
@@ -72,7 +73,7 @@ def under_relaxc_run(hosts: int, per_host: int, network: str) -> Row:
 def measure() -> None:
     for hosts, per_host, network in CLUSTERS:
         run = partial(under_relaxc_run, hosts, per_host, network)
-        RESULTS.measure(run, hosts=hosts, per_host=per_host, network=network)
+        RESULTS.measure(run, AUTOMATIC, hosts=hosts, per_host=per_host, network=network)
 
 
 def main(hosts: int, per_host: int, network: str, result: Path) -> None:

@@ -19,7 +19,7 @@ from relaxc.tools.hosts.hosts import loopback_hosts
 from relaxc.tools.hosts.in_host import die_with
 
 RESULTS = Results.beside(__file__)
-WORKERS = (8, 32)
+SPEC, WORKERS = "four_bits", (8, 32)
 STEP_SECONDS = 1.0
 SETTLED_AFTER = 4
 """The keys are counted after this many steps in a view."""
@@ -49,7 +49,7 @@ def train(plan: relaxc.Plan, port: int, least: int, reports: Any) -> None:
 
 
 def kill_and_join(workers: int) -> Row:
-    plan, reports = relaxc.compile("four_bits"), FORK.Queue()
+    plan, reports = relaxc.compile(SPEC), FORK.Queue()
     processes: list[BaseProcess] = []
 
     def start(function: Callable[..., None], *arguments: object) -> None:
@@ -80,4 +80,4 @@ def kill_and_join(workers: int) -> Row:
 
 def measure() -> None:
     for workers in WORKERS:
-        RESULTS.measure(partial(kill_and_join, workers), workers=workers)
+        RESULTS.measure(partial(kill_and_join, workers), SPEC, workers=workers)

@@ -65,4 +65,4 @@ def run(spec: str, workers: int, steps: int) -> Row:
 
 def measure() -> None:
     for workers in WORKERS:
-        RESULTS.measure(partial(run, SPEC, workers, STEPS), spec=SPEC, workers=workers, steps=STEPS)
+        RESULTS.measure(partial(run, SPEC, workers, STEPS), SPEC, spec=SPEC, workers=workers, steps=STEPS)

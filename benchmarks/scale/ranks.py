@@ -56,4 +56,5 @@ def count(method: str, workers: int) -> Row:
 def measure() -> None:
     for workers in WORKERS:
         for method in STEPS:
-            RESULTS.measure(partial(count, method, workers), method=method, workers=workers)
+            specs = [] if method == DDP else [method]
+            RESULTS.measure(partial(count, method, workers), *specs, method=method, workers=workers)

@@ -106,5 +106,6 @@ SOURCES = {
     "largest_run": [LARGE_RUN],
     "swarm_losses": [PAIRINGS],
     "members": [MEMBERS],
+    "cost_of_a_rank": [RANKS],
 }
 PLOTS = {"cost_of_a_rank": cost_of_a_rank}

@@ -1,10 +1,12 @@
 """The common style of all plots."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
+
+from benchmarks.support.results import Results, outdated_note
 
 RELAXC, BASELINE, OTHER = "#0b6bcb", "#4a4f57", "#a9b0ba"
 """The colours of a plan of relaxc, of DDP, and of other libraries."""
@@ -28,9 +30,15 @@ STYLE = {
 }
 
 
-def save(draw: Callable[[Figure], None], path: Path) -> None:
-    """Call `draw` with an empty figure, and write the figure to `path`, whose suffix selects the format."""
+def save(draw: Callable[[Figure], None], path: Path, sources: Sequence[Results] = ()) -> None:
+    """Call `draw` with an empty figure, and write the figure to `path`, whose suffix selects the format.
+
+    A line below the plot says if a spec of its result files, `sources`, has changed.
+    """
     with mpl.rc_context(STYLE):
         figure = Figure()
         draw(figure)
-        figure.savefig(path, dpi=130, metadata={"Date": None, "Creator": None} if path.suffix == ".svg" else None)
+        if note := outdated_note(sources):
+            figure.text(0.5, -0.01, note.replace("`", ""), ha="center", va="top", style="italic")
+        metadata = {"Date": None, "Creator": None} if path.suffix == ".svg" else None
+        figure.savefig(path, dpi=130, metadata=metadata, bbox_inches="tight" if note else None)

@@ -3,15 +3,17 @@
 import argparse
 import json
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from benchmarks.support.identity import fingerprint
 from relaxc.version import __version__
 
 Row = dict[str, Any]
-"""The settings of a run together with its measured values, and the `version` and the `commit` of the measurement."""
+"""The settings of a run together with its measured values, and the `version` and the `commit` of the measurement.
+If the run used specs, `fingerprints` maps each to its fingerprint. None marks a run that must be repeated."""
 
 
 def commit_of(folder: Path) -> str | None:
@@ -42,7 +44,7 @@ class Results:
 
     Example:
         >>> results = Results(Path("results.jsonl"))
-        >>> results.measure(lambda: {"seconds": train("swarm", 8)}, spec="swarm", workers=8)
+        >>> results.measure(lambda: {"seconds": train("swarm", 8)}, "swarm", spec="swarm", workers=8)
         >>> results.one(spec="swarm", workers=8)["seconds"]
     """
 
@@ -71,13 +73,20 @@ class Results:
             raise LookupError(f"{self.path} has {len(rows)} runs with {settings}, not one; run its benchmark")
         return rows[0]
 
-    def measure(self, run: Callable[[], Mapping[str, object]], **settings: object) -> Row:
-        """Return the saved run with these settings. If there is none, call `run` first and save its values."""
-        if not self.rows(**settings):
+    def measure(self, run: Callable[[], Mapping[str, object]], *specs: str, **settings: object) -> Row:
+        """Return the saved run with these settings. If there is none, call `run` first and save its values.
+
+        `specs` are the specs that the run uses. If they have changed, a new run replaces the saved one.
+        """
+        fingerprints, saved = {spec: fingerprint(spec) for spec in specs}, self.rows(**settings)
+        if not saved or saved[0].get("fingerprints", {}) != fingerprints:
             code = origin()  # before the run, during which the checkout may change
-            row = {**settings, **run(), **code}
-            with self.path.open("a") as file:
-                file.write(json.dumps(row) + "\n")
+            row = {**settings, **run(), **code} | ({"fingerprints": fingerprints} if specs else {})
+            if saved:
+                self.replace([row if each in saved else each for each in self.rows()])
+            else:
+                with self.path.open("a") as file:
+                    file.write(json.dumps(row) + "\n")
             print({name: value for name, value in row.items() if not isinstance(value, list)}, flush=True)
         return self.one(**settings)
 
@@ -88,6 +97,13 @@ class Results:
     def replace(self, rows: list[Row]) -> None:
         """Save these runs in place of all saved runs."""
         self.path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def outdated_note(sources: Iterable[Results]) -> str:
+    """Return a sentence that names the specs which have changed since their runs, or else an empty string."""
+    saved = (pair for results in sources for row in results.rows() for pair in row.get("fingerprints", {}).items())
+    changed = sorted({f"`{spec}`" for spec, value in saved if value != fingerprint(spec)})
+    return f"Measured with an earlier version of {', '.join(changed)}." if changed else ""
 
 
 def parse_arguments(parser: argparse.ArgumentParser, *files: Results) -> argparse.Namespace:

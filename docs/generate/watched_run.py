@@ -1,6 +1,6 @@
 """Records `relaxed.metrics()` in three small runs on emulated hosts, for the figure of docs/how-to/troubleshooting.md.
 
-`python -m docs.generate.watched_run` measures the runs that watched_run.jsonl lacks.
+`python -m docs.generate.watched_run` measures the runs that watched_run.jsonl lacks or whose spec has changed.
 """
 
 import argparse
@@ -55,4 +55,4 @@ if __name__ == "__main__":
 
     parse_arguments(argparse.ArgumentParser(description=__doc__), RESULTS)
     for spec in SPECS:
-        RESULTS.measure(partial(on_workers, partial(train, relaxc.compile(spec)), WORKERS, NETWORK), spec=spec)
+        RESULTS.measure(partial(on_workers, partial(train, relaxc.compile(spec)), WORKERS, NETWORK), spec, spec=spec)

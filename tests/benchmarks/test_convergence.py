@@ -17,7 +17,6 @@ from cases import some_of
 from benchmarks.convergence import agreement, command, report, results, trial
 from benchmarks.convergence.__main__ import main
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
-from benchmarks.convergence.identity import program_of
 from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.loss_ratios import stress_result
 from benchmarks.convergence.rates import with_best_rate
@@ -26,6 +25,7 @@ from benchmarks.convergence.specs import WITHOUT_CURES, WITHOUT_SCALES
 from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data
+from benchmarks.support.identity import program_of
 from benchmarks.support.models import CONTEXT
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter

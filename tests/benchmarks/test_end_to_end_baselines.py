@@ -145,12 +145,6 @@ def test_nothing_needs_fewer_steps_than_ddp() -> None:
     assert study.Result("late_updates", (STEPS - 30, STEPS + 10), 0.5).seconds == 0.5 * STEPS
 
 
-def test_the_time_of_a_changed_spec_is_outdated() -> None:
-    row = {"method": "two_bits", "program": study.program_hash("two_bits")}
-    assert not study.is_outdated(row) and not study.is_outdated({"method": "torchft"})
-    assert study.is_outdated(row | {"program": study.program_hash("four_bits")})
-
-
 def test_each_equivalent_agrees_with_its_library() -> None:
     assert {row["setting"]["library"] for row in AGREEMENT.rows()} == {"powersgd", *replicas.UPDATES} - {"alone"}
     for row in AGREEMENT.rows():

@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.convergence import export, other_specs
 from benchmarks.convergence.efficiency import steps_for
-from benchmarks.convergence.identity import identity
 from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
+from benchmarks.support.identity import identity
 from benchmarks.support.results import Results
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline

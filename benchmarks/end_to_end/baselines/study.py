@@ -3,7 +3,6 @@
 The same code measures and reports. With `trains=True`, a `Study` trains each run that isn't saved.
 """
 
-import hashlib
 import math
 import random
 from dataclasses import dataclass, replace
@@ -11,8 +10,6 @@ from functools import cached_property
 from statistics import fmean
 
 from benchmarks.convergence.efficiency import ddp_runs, steps_for
-from benchmarks.convergence.identity import identity
-from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.tasks import TASKS, Task
@@ -36,7 +33,6 @@ from benchmarks.end_to_end.baselines.settings import (
     Network,
     Setting,
 )
-from benchmarks.support.results import Row
 
 
 @dataclass(frozen=True)
@@ -55,15 +51,6 @@ class Result:
     @property
     def seconds(self) -> float:
         return self.steps * self.step
-
-
-def program_hash(spec: str) -> str:
-    return hashlib.sha256(str(identity(spec, WORKERS)).encode()).hexdigest()[:12]
-
-
-def is_outdated(row: Row) -> bool:
-    """Return whether a saved step time is of a spec whose program has changed since."""
-    return "program" in row and row["program"] != program_hash(row["method"])
 
 
 def timed_name(setting: Setting) -> str:

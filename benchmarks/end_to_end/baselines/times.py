@@ -26,7 +26,7 @@ from benchmarks.end_to_end.baselines.settings import (
     Network,
     Setting,
 )
-from benchmarks.end_to_end.baselines.study import is_outdated, program_hash, timed_name
+from benchmarks.end_to_end.baselines.study import timed_name
 from benchmarks.step_time.steps import timing
 from benchmarks.step_time.steps.timing import SCALE, Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers
@@ -49,8 +49,7 @@ TIMED_SECONDS = 10
 
 
 def measure() -> None:
-    """Time each method on each network. A spec is timed again if its program has changed."""
-    RESULTS.forget(is_outdated)
+    """Time each method on each network."""
     for index, network in enumerate(NETWORKS):
         for setting in TIMED:
             run = partial(in_environment, setting.library, __name__, {"network": index, "setting": setting.changes()})
@@ -63,9 +62,9 @@ def measure() -> None:
 def _measure_spec(spec: str, network: Network, micro_batches: int) -> None:
     def row() -> Row:
         step = time_spec(spec, network.cluster, gpt2_layers(SCALE), SCALE, micro_batches)
-        return {"step": step, "program": program_hash(spec)}
+        return {"step": step}
 
-    RESULTS.measure(row, network=network.key, method=spec, micro_batches=micro_batches)
+    RESULTS.measure(row, spec, network=network.key, method=spec, micro_batches=micro_batches)
 
 
 class EmulatedLoop:

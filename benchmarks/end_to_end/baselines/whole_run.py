@@ -35,7 +35,7 @@ def measure() -> None:
         steps = round(study.of_spec(CHECKED_NETWORK.named, CHECKED_NETWORK).steps)
         return check(replace(study.test_task, steps=steps)) | {"loss_of_ddp": study.loss(study.test_task, DDP, 0)}
 
-    RESULTS.measure(row, spec=CHECKED_NETWORK.named)
+    RESULTS.measure(row, CHECKED_NETWORK.named, spec=CHECKED_NETWORK.named)
 
 
 def check(task: Task) -> Row:

@@ -43,8 +43,8 @@ def run_case(name: str, kinds: Sequence[faults.Kind] = (), seed: int = 0) -> Row
 
 
 def measure() -> None:
-    for name in CASES:
-        RESULTS.measure(partial(run_case, name), case=name)
+    for name, case in CASES.items():
+        RESULTS.measure(partial(run_case, name), case.spec, case=name)
 
 
 if __name__ == "__main__":

@@ -132,5 +132,5 @@ def run_with(method: str, has_faults: bool) -> Row:
 def measure() -> None:
     for spec in SPECS:
         for has_faults in (False, True):
-            RESULTS.measure(partial(run_with, spec, has_faults), method=spec, has_faults=has_faults)
+            RESULTS.measure(partial(run_with, spec, has_faults), spec, method=spec, has_faults=has_faults)
     RESULTS.measure(partial(run_with, RESTART, True), method=RESTART, has_faults=True)

@@ -15,6 +15,7 @@ from benchmarks.support.results import Results, Row
 from relaxc.integrations.trainer import shares
 
 RESULTS = Results.beside(__file__)
+SPEC = "allreduce"
 MICRO_BATCHES = 14
 FAST_SECONDS, SLOW_SECONDS = 0.2, 0.6
 SLOWS_DOWN_AT, STEPS, TIMED = 12, 24, 6
@@ -44,7 +45,7 @@ def summarize_steps(run: Cluster, end: int) -> Row:
 
 
 def run_with(follows_speeds: bool) -> Row:
-    plan, min_speedup = relaxc.compile("allreduce"), shares.MIN_SPEEDUP if follows_speeds else math.inf
+    plan, min_speedup = relaxc.compile(SPEC), shares.MIN_SPEEDUP if follows_speeds else math.inf
     with cluster(4, NETWORK) as run, patch.object(shares, "MIN_SPEEDUP", min_speedup):
         run.start(3, partial(train, None))
         reference = final_event(run, 3)
@@ -57,4 +58,4 @@ def run_with(follows_speeds: bool) -> Row:
 
 def measure() -> None:
     for follows_speeds in (True, False):
-        RESULTS.measure(partial(run_with, follows_speeds), follows_speeds=follows_speeds)
+        RESULTS.measure(partial(run_with, follows_speeds), SPEC, follows_speeds=follows_speeds)

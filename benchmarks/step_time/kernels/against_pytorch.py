@@ -5,7 +5,7 @@ from functools import partial
 import torch
 
 from benchmarks.step_time.kernels import formulas
-from benchmarks.step_time.kernels.calls import ELEMENTS, INPUTS, CodecKernels
+from benchmarks.step_time.kernels.calls import ELEMENTS, INPUTS, CodecKernels, spec_with
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import in_turns
 
@@ -54,4 +54,4 @@ def measure() -> None:
     torch.set_num_threads(1)
     for codec, kernels in FORMULAS.items():
         for kernel in kernels:
-            RESULTS.measure(partial(kernel_seconds, codec, kernel), codec=codec, kernel=kernel)
+            RESULTS.measure(partial(kernel_seconds, codec, kernel), spec_with(codec), codec=codec, kernel=kernel)

@@ -11,15 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from benchmarks.support.identity import program_of
 from benchmarks.support.timing import Job
 from relaxc.build.kernels import build_kernels
 from relaxc.build.runtime_library import load_runtime
-from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.ir.program import Codec, exchanges
-from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.routes import Kernel
 
 ELEMENTS = 24_985_600
@@ -68,10 +67,14 @@ class Library:
         return lambda _library=self: call.run(0, SCALARS, weights)  # the call needs the library to stay loaded
 
 
+def spec_with(codec: str) -> str:
+    """Return a spec that uses nothing but this codec."""
+    return f"algorithm a {{ step weight = mix(weight, ring, compress = {codec}) }} relax with a"
+
+
 def lowered(codec: str) -> Codec:
     """Return the codec that a spec names by this text, such as "minmax(4)"."""
-    text = f"algorithm a {{ step weight = mix(weight, ring, compress = {codec}) }} relax with a"
-    (body,) = pipeline.to_checked(pipeline.to_spec(Source(codec, text), {})).program.bodies
+    (body,) = program_of(spec_with(codec)).bodies
     return next(exchange.codec for exchange in exchanges(body.statements) if exchange.codec is not None)
 
 

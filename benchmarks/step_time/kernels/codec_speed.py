@@ -8,7 +8,7 @@ from functools import partial
 
 import torch
 
-from benchmarks.step_time.kernels.calls import ELEMENTS, CodecKernels
+from benchmarks.step_time.kernels.calls import ELEMENTS, CodecKernels, spec_with
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import Job, in_turns
 
@@ -36,4 +36,4 @@ def kernel_seconds(codec: str) -> Row:
 def measure() -> None:
     torch.set_num_threads(1)
     for codec in CODECS:
-        RESULTS.measure(partial(kernel_seconds, codec), codec=codec)
+        RESULTS.measure(partial(kernel_seconds, codec), spec_with(codec), codec=codec)

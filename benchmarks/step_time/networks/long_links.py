@@ -35,5 +35,6 @@ def step_seconds() -> Row:
 
 
 def measure() -> None:
+    specs = [spec for spec in SPECS.values() if spec != DDP]
     for network in NETWORKS:
-        RESULTS.measure(partial(on_workers, step_seconds, HOSTS, network), network=network)
+        RESULTS.measure(partial(on_workers, step_seconds, HOSTS, network), *specs, network=network)

@@ -70,4 +70,7 @@ def step_seconds() -> Row:
 
 
 def measure() -> None:
-    RESULTS.measure(partial(on_workers, step_seconds, HOSTS * SHARDS, NETWORK, per_host=SHARDS), network=NETWORK)
+    specs = [spec for spec in STEPS if spec not in (HSDP, NO_EXCHANGE)]
+    RESULTS.measure(
+        partial(on_workers, step_seconds, HOSTS * SHARDS, NETWORK, per_host=SHARDS), *specs, network=NETWORK
+    )

@@ -38,4 +38,4 @@ def start_seconds(weights: str) -> Row:
 def measure() -> None:
     relaxc.compile(SPEC)
     for weights in ("equal", "different"):
-        RESULTS.measure(partial(on_workers, partial(start_seconds, weights), HOSTS, NETWORK), weights=weights)
+        RESULTS.measure(partial(on_workers, partial(start_seconds, weights), HOSTS, NETWORK), SPEC, weights=weights)

@@ -73,4 +73,4 @@ def step_seconds(link: str) -> Row:
 
 def measure() -> None:
     for link in NETWORKS:
-        RESULTS.measure(partial(on_workers, partial(step_seconds, link), HOSTS, link), network=link)
+        RESULTS.measure(partial(on_workers, partial(step_seconds, link), HOSTS, link), *SPECS, network=link)

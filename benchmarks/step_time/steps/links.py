@@ -18,4 +18,4 @@ CLUSTERS = (
 
 def measure() -> None:
     for cluster in CLUSTERS:
-        RESULTS.measure(partial(time_steps, cluster, METHODS), **asdict(cluster))
+        RESULTS.measure(partial(time_steps, cluster, METHODS), *SPECS, **asdict(cluster))

@@ -6,7 +6,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from benchmarks.step_time.steps.links import METHODS
+from benchmarks.step_time.steps.links import METHODS, SPECS
 from benchmarks.step_time.steps.timing import Step, make_step, prepare
 from benchmarks.support.gpt2 import gpt2
 from benchmarks.support.results import Results, Row
@@ -35,4 +35,4 @@ def seconds_by_method() -> Row:
 
 def measure() -> None:
     prepare(METHODS, scale=1)
-    RESULTS.measure(partial(on_workers, seconds_by_method, WORKERS), workers=WORKERS)
+    RESULTS.measure(partial(on_workers, seconds_by_method, WORKERS), *SPECS, workers=WORKERS)

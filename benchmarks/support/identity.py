@@ -1,5 +1,6 @@
 """Describes what a spec computes, so that a saved run is repeated only if its program has changed."""
 
+import hashlib
 from dataclasses import fields, is_dataclass, replace
 from functools import cache
 
@@ -19,9 +20,18 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.plan.routes import route_for
 from relaxc.plan.topology.registry import rows
+from relaxc.predict.cost_model import CANDIDATES
 
 ROUNDS = 4
 """Rounds of a topology that go into the hash of a result."""
+AUTOMATIC = "relaxc run"
+"""Stands in the place of a spec for automatic mode, which may pick any of the default plans."""
+
+
+def fingerprint(spec: str) -> str:
+    """Return a hash of what a spec computes on 4 workers, with its algorithms and codecs. Comments don't count."""
+    specs = [candidate.spec for candidate in CANDIDATES] if spec == AUTOMATIC else [spec]
+    return hashlib.sha256("".join(identity(each, workers=4) for each in specs).encode()).hexdigest()[:12]
 
 
 @cache
