@@ -27,6 +27,7 @@ from relaxc.base.resources import FOLDERS, MissingResource, folder
 from relaxc.base.units import format_bytes
 from relaxc.build import cache
 from relaxc.build.compiler import INSTALL, cpu_from_system, find
+from relaxc.build.runtime_library import import_torch
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
 
@@ -41,8 +42,14 @@ SELF_TEST_SECONDS = 900
 COLORS = {Level.OK: "green", Level.WARN: "yellow", Level.MISSING: "red"}
 
 
-def doctor(store: str | None = None) -> int:
-    """Print the table of findings, then the advice. `store` is the text of --store."""
+def doctor(store: str | None = None, network: bool = False) -> int:
+    """Print the table of findings, then the advice. `store` and `network` are the options that select another check."""
+    if network:
+        import_torch()  # Its error says how to install torch.
+        from relaxc.cli.network_report import examine_network
+
+        examine_network()
+        return 0
     if store is not None:
         from relaxc.cli.reachability import examine_store
 

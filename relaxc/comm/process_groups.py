@@ -383,7 +383,7 @@ def _connect_groups(
     shortage = shortage and f"rank {detector.rank} {shortage}"  # `rank` may be a rank within a host.
     if isinstance(store, RecoverableStore):
         limit = max(limit, GLOO_TIMEOUT_IN_VIEWS)
-    return connect([partial(_make_group, rank, workers, limit)] * count, gather, store, shortage, seconds)
+    return connect([partial(make_gloo_group, rank, workers, limit)] * count, gather, store, shortage, seconds)
 
 
 def _connect_or_fall_back(
@@ -430,9 +430,10 @@ def join_group(everyone: ProcessGroups, name: str, members: Sequence[int], limit
         return _connect_groups(place, 1, everyone.detector, limit, gather)[0]
 
 
-def _make_group(
+def make_gloo_group(
     rank: int, workers: int, limit: timedelta, store: Store, devices: Sequence[str] = ("cpu",)
 ) -> dist.ProcessGroup:
+    """Make a Gloo group with the timeout `limit`, whose members exchange their addresses through `store`."""
     group = dist.ProcessGroup(store, rank, workers)
     backend = dist.ProcessGroupGloo(store, rank, workers, limit)
     for device in devices:
@@ -443,7 +444,7 @@ def _make_group(
 
 def group_of_this_process() -> dist.ProcessGroup:
     """Make a Gloo group without another process, for tensors on any device. It needs no `init_process_group`."""
-    return _make_group(0, 1, dist.default_pg_timeout, HashStore(), ("cpu", "cuda"))
+    return make_gloo_group(0, 1, dist.default_pg_timeout, HashStore(), ("cpu", "cuda"))
 
 
 @dataclass(frozen=True)

@@ -96,7 +96,10 @@ def test_relaxc_run_raises_the_soft_limit_for_the_store_of_torchrun() -> None:
 
 
 def group_sizes(rank: int, _workers: int, spec: str, hosts: str) -> list[int]:
-    with on_host(hosts, rank), patch.object(process_groups, "_make_group", wraps=process_groups._make_group) as make:
+    with (
+        on_host(hosts, rank),
+        patch.object(process_groups, "make_gloo_group", wraps=process_groups.make_gloo_group) as make,
+    ):
         train_briefly(rank, spec)
     return [call.args[1] for call in make.call_args_list]
 

@@ -241,8 +241,8 @@ def wander(job, log):
     """
     store = join(job)
     if job.get("act") == "reset":
-        make, job["groups"] = process_groups._make_group, []
-        process_groups._make_group = lambda *arguments: job["groups"].append(make(*arguments)) or job["groups"][-1]
+        make, job["groups"] = process_groups.make_gloo_group, []
+        process_groups.make_gloo_group = lambda *arguments: job["groups"].append(make(*arguments)) or job["groups"][-1]
     model, optimizer, relaxed = attach(job, nn.Linear(1000, 100))
     exchange, starts = relaxed._programs.async_exchanges.exchanges[0], itertools.count(1)
     start = exchange._start
