@@ -241,8 +241,8 @@ class AutotunedPlan:
         sent = round(self.iterations * model.torch_bytes / model.layout.shards)
         return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": model.group.name().lower()}
 
-    def metrics(self, reader: str = "") -> dict[str, float | str]:
-        metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
+    def metrics(self, reader: str = "") -> dict[str, float]:
+        metrics: dict[str, float] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
         if (model := self._model) is None or model.autotuner is None:
             return metrics
         if (worker := model.worker_of(model.candidate)) is not None:

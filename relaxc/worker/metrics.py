@@ -81,7 +81,7 @@ class RunMetrics:
         return totals | {"staleness": max(stats["staleness"], self._earlier.get("staleness", 0))}
 
     def of_interval(self, reader: str, drift: float | None) -> Metrics:
-        """See AttachedPlan.metrics."""
+        """Return the metrics of `AttachedPlan.metrics`, and for the log the name `worst_parameter`."""
         totals = self.stats()
         grown = self._intervals.advance(reader, totals)
         members = int(totals["workers"] - totals.get("lost_workers", 0))

@@ -20,11 +20,11 @@ import subprocess
 import sys
 from contextlib import chdir
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import pytest
-from code_blocks import blocks, save, version
-from folders import ROOT
+from code_blocks import BLOCK, blocks, save, version
+from folders import DDP_SCRIPTS, ROOT
 from forked_python import search_path
 from pool import Pool
 from ports import free_port
@@ -124,6 +124,45 @@ def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Pat
     curves = json.loads((tmp_path / "losses.json").read_text())["curves"]
     own, of_allreduce, without_exchange = (curve["seeds"][0][-1][1] for curve in curves)
     assert max(own, of_allreduce) < without_exchange / 10
+
+
+def block_with(text: str) -> str:
+    page = (ROOT / "docs/how-to/troubleshooting.md").read_text()
+    return next(found["text"] for found in BLOCK.finditer(page) if text in found["text"])
+
+
+def written_scalars(rank: int, _workers: int) -> dict[str, object]:
+    """The tests don't install TensorBoard, so a mock records the calls."""
+    import loops
+    import torch
+
+    import relaxc
+
+    model, board = relaxc.DistributedDataParallel(loops.mlp(), spec="four_bits"), MagicMock()
+    names = {"model": model, "optimizer": loops.sgd(model), "rank": rank, "loss_fn": torch.nn.functional.mse_loss}
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setitem(sys.modules, "torch.utils.tensorboard", board)
+        exec(block_with("SummaryWriter"), names | {"loader": [loops.batch(rank, step) for step in range(50)]})
+    model.detach()
+    return dict(call.args[:2] for call in board.SummaryWriter().__enter__().add_scalar.call_args_list)
+
+
+@pytest.mark.slow
+def test_tensorboard_gets_only_numbers(pool: Pool) -> None:
+    for scalars in pool.run(written_scalars, 2):
+        assert scalars["relaxc/iterations"] == 50 and scalars["relaxc/worst_compression_error"] > 0
+        assert all(isinstance(value, int | float) for value in scalars.values())
+
+
+@pytest.mark.slow
+def test_the_callbacks_of_trainer_get_the_metrics(tmp_path: Path) -> None:
+    """The callback that prints the logs gets the same values as that of Weights & Biases."""
+    pytest.importorskip("transformers")
+    script = (DDP_SCRIPTS / "with_trainer.py").read_text().partition("if trainer.is_world")[0]
+    script = script.replace("= Trainer(", "= TrainerWithMetrics(").replace('logging_strategy="no"', "logging_steps=2")
+    (tmp_path / "train.py").write_text(block_with("TrainerWithMetrics") + script)
+    output = run("relaxc run -- torchrun --nproc-per-node 2 train.py", tmp_path).stdout
+    assert output.count("'relaxc/wait_share'") == 3, output
 
 
 @pytest.mark.slow

@@ -128,7 +128,7 @@ def measure_error(rank: int, _workers: int, device: str) -> tuple[float | str, .
         relaxed = plan_of(SPECS["bytegrad"], SHAPES).attach(model, torch.optim.SGD(model.parameters(), 0.1))
     backward(model, rank, 0)
     relaxed.detach()
-    metrics = relaxed.metrics()
+    metrics = relaxed._worker.metrics.of_interval("", drift=None)
     return metrics["compression_error"], metrics["worst_compression_error"], metrics["worst_parameter"]
 
 

@@ -20,6 +20,7 @@ from waiting import until, while_waiting
 
 import relaxc
 from relaxc.comm.process_groups import ProcessGroups
+from relaxc.worker.metrics import log_line
 
 DILOCO = "relax with diloco { period = 3 }"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -212,7 +213,8 @@ def check_errors(run: Run, values: list[torch.Tensor], errors: list[torch.Tensor
     ratios = norms[:, 0] / norms[:, 1]
     assert metrics["compression_error"] == pytest.approx(float(norms[:, 0].norm() / norms[:, 1].norm()), rel=1e-3)
     assert metrics["worst_compression_error"] == pytest.approx(float(ratios.max()), rel=1e-3)
-    assert metrics["worst_parameter"] == names[ratios.argmax()]
+    assert all(isinstance(value, int | float) for value in metrics.values())
+    assert f" in {names[ratios.argmax()]})" in log_line(50, run.relaxed._worker.metrics.of_interval("log", None))
 
 
 def own_gradients(run: Run) -> Any:
