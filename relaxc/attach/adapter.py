@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 import torch
@@ -24,6 +25,9 @@ class ExchangeWatcher(Protocol):
 
     def begin_exchange(self) -> None:
         """The first gradient of an exchange is complete."""
+
+    def blocking(self) -> AbstractContextManager[None]:
+        """The block may wait for another rank, although not all gradients are computed yet."""
 
     def before_wait(self) -> None:
         """All gradients are computed, and the adapter begins to wait for their means."""
@@ -55,6 +59,10 @@ class Adapter:
         self.order = []
         if self.watcher is not None:
             self.watcher.begin_exchange()
+
+    def blocking(self) -> AbstractContextManager[None]:
+        """Tell the watcher that the block may wait for another rank."""
+        return nullcontext() if self.watcher is None else self.watcher.blocking()
 
     def end_exchange(self, wait: Callable[[], object]) -> None:
         """Call `wait`, which returns when the gradients hold their means, and tell the watcher."""

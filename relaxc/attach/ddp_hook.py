@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -63,7 +63,8 @@ class BucketAdapter(Adapter):
             result = hook(state, bucket)
             self._in_flight.append(result)
         else:
-            self._send(bucket)
+            with nullcontext() if self.worker is None else self.blocking():  # A plan may wait for its host's mean.
+                self._send(bucket)
         if not self._missing_parameters:
             self.wants_exchange = False  # until the next forward pass
             self.end_exchange(self._wait)

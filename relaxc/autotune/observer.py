@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from typing import Any
+from contextlib import AbstractContextManager
 
 import torch
 import torch.distributed as dist
@@ -12,9 +12,9 @@ import torch.distributed as dist
 from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES
-from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing, weak_call
+from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing
 from relaxc.base.torch_compat.distributed import default_group
-from relaxc.base.torch_compat.objects import prepend_step_post_hook
+from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import Manifest
 from relaxc.predict.simulator.programs import periods
 from relaxc.worker.worker import Worker
@@ -40,7 +40,11 @@ class ObservedModel:
             self.observer.end_step()
 
     def begin_exchange(self) -> None:
-        pass
+        if self.observer.sends_in_backward:
+            self.observer.timer.begin_exchange()
+
+    def blocking(self) -> AbstractContextManager[None]:
+        return self.observer.timer.blocking()
 
     def before_wait(self) -> None:
         self.observer.timer.begin_wait()
@@ -62,6 +66,8 @@ class Observer:
         """The models that have exchanged in the present step."""
         self.last_pass = NO_PASS
         """The backward pass of the last exchange."""
+        self.sends_in_backward, self._sends_throughout = True, False
+        """Whether the exchanges overlap with the backward pass, and whether they overlap with the whole step."""
         self._steps, self._span = 0, 1
         self._next_reading = 0
 
@@ -74,18 +80,14 @@ class Observer:
         self.summary.count_bytes_of(self._workers)
         self._steps, self._span = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
         self._next_reading = 0
-        for optimizer in worker.training.optimizers if worker.programs else ():
-            for handle in self._mark_waits(optimizer):
-                worker.on_close.callback(handle.remove)
+        self.sends_in_backward = bool(worker.connection.gradients.buckets or worker.programs.early_buckets)
+        self._sends_throughout = _overlaps_with_forward(worker.scheduled.manifest)
+        if worker.programs:
+            worker.timed_wait = self.timer.waiting
 
     def _forget(self, reference: weakref.ref[Worker]) -> None:
         self.summary.update_bytes()
         self._workers = weakref.WeakSet(worker for worker in self._workers if worker is not reference())
-
-    def _mark_waits(self, optimizer: Any) -> list[Any]:
-        """Mark the wait of a plan with a delay or local steps, which follows the optimizer's update."""
-        begin = prepend_step_post_hook(optimizer, weak_call(self.timer.begin_wait))  # before the plan's hook
-        return [begin, optimizer.register_step_post_hook(weak_call(self.timer.end_wait))]
 
     def end_step(self) -> None:
         """Let the next exchange begin a step, whichever model makes it."""
@@ -109,10 +111,18 @@ class Observer:
         self.summary.count_step(torch_bytes)
         if self._steps % self._span == 0:
             self.timer.end_sample(self._steps, self._span, list(self._workers))
+            self.summary.after_sample()
             self.timer.begin_sample(list(self._workers))
+            if self._sends_throughout:
+                self.timer.begin_exchange()
         if self._steps % (SAMPLES * self._span) == 0:
             self.summary.update()
         self._steps += 1
+
+
+def _overlaps_with_forward(manifest: Manifest) -> bool:
+    first = (each for program in manifest.programs for path in program.paths for each in path.stage(Stage.START))
+    return manifest.longest_delay > 0 or any(each.kind == OperationKind.START for each in first)
 
 
 def span_of(manifest: Manifest, workers: int) -> int:

@@ -1,4 +1,4 @@
-"""The run summary: the plans that a run has used, their measured step times and traffic, and the time saved.
+"""The run summary: the plans that a run has used, their step times, bottlenecks and traffic, and the time saved.
 
 Rank 0 logs the summary when its process ends, and writes it into the file of `relaxc run --report`. If the process has
 models with different specs, each spec has a `RunSummary`, and rank 0 adds them up.
@@ -20,13 +20,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from relaxc.autotune.times import TypicalStep, typical_step
+from relaxc.autotune.bottleneck import Bottleneck
+from relaxc.autotune.times import KEPT_SAMPLES, TypicalStep, typical_step
 from relaxc.base.log import logger
 from relaxc.base.run_environment import REPORT
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.version import __version__
 
 if TYPE_CHECKING:  # Each process of `relaxc run` imports this module, also if it doesn't train.
+    from relaxc.autotune.bottleneck_search import BottleneckSearch
     from relaxc.autotune.timer import StepTimer
     from relaxc.worker.metrics import RunMetrics
     from relaxc.worker.worker import Worker
@@ -49,6 +51,7 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
     torch_step_seconds: float | None
     bytes: int
     reason: str
+    bottleneck: Bottleneck | None = None
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,6 +88,11 @@ class PlanPeriod:
     bytes_per_step: float = 0.0
     """The bytes of a step with the plan."""
     times: deque[TypicalStep] = field(default_factory=lambda: deque(maxlen=KEPT_TIMES))
+    search: BottleneckSearch | None = None
+
+    @property
+    def bytes(self) -> float:
+        return self.torch_bytes if self.is_torch else self.steps * self.bytes_per_step
 
     @property
     def step(self) -> float | None:
@@ -145,6 +153,13 @@ class RunSummary:
         """Count a step of an optimizer. Several optimizers that step with the same gradients count once."""
         self._optimizer_steps += self._has_new_gradients
         self._has_new_gradients = False
+
+    def after_sample(self) -> None:
+        """Share the recent samples with rank 0, if that is due. This method waits for nothing."""
+        period = self._periods[-1]
+        if period.search is not None and period.search.count_sample():
+            self.update_bytes()
+            period.search.start_round(self._timer.samples(KEPT_SAMPLES), period.steps, period.bytes)
 
     def update(self) -> None:
         """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
@@ -233,8 +248,9 @@ def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
         step_seconds=period.step,
         wait_seconds=period.waiting,
         torch_step_seconds=period.step if period.is_torch else period.torch_step,
-        bytes=round(period.torch_bytes if period.is_torch else period.steps * period.bytes_per_step),
+        bytes=round(period.bytes),
         reason=period.reason,
+        bottleneck=period.search.result if period.search else None,
     )
 
 
@@ -259,6 +275,8 @@ def describe(record: RunRecord) -> list[str]:
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
+    if bottleneck := max(record.plans, key=lambda plan: plan.steps).bottleneck:
+        lines += bottleneck.advice()
     if accumulates:
         lines.append(
             f"the optimizer has stepped after {record.optimizer_steps} of these {record.steps} exchanges. To exchange "
@@ -274,9 +292,9 @@ def describe(record: RunRecord) -> list[str]:
 
 def _describe_plan(plan: PlanRecord, unit: str) -> str:
     line = f"{unit}s {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
-    if plan.step_seconds is None or plan.wait_seconds is None:
+    if plan.step_seconds is None:
         return line
     line += f", {format_seconds(plan.step_seconds)} per {unit}"
     if plan.torch_step_seconds not in (None, plan.step_seconds):
         line += f" instead of {format_seconds(plan.torch_step_seconds or 0.0)}"
-    return f"{line}, of which {plan.wait_seconds / plan.step_seconds:.0%} was waiting"
+    return f"{line}, {plan.bottleneck}" if plan.bottleneck else line

@@ -12,6 +12,8 @@ from relaxc.base.units import format_seconds
 
 SAMPLES = 8
 """The number of recent samples that a decision is based on."""
+KEPT_SAMPLES = 40
+"""The number of recent samples in which the run summary looks for the bottleneck."""
 
 
 class StepSample(msgspec.Struct, frozen=True, array_like=True):
@@ -27,6 +29,15 @@ class StepSample(msgspec.Struct, frozen=True, array_like=True):
     """The seconds in which an exchange of a plan was in flight."""
     overlap: float = 0.0
     """The seconds of computing after the first gradient, in which an exchange can run."""
+    blocked: float = 0.0
+    """The seconds in all calls that may wait for another rank, also within a host."""
+    sending: float | None = None
+    """The seconds from the start of the exchanges to their end. None if the host's leader exchanges for this rank."""
+
+    @property
+    def own(self) -> float:
+        """The seconds in the script's own code, which include its data loader."""
+        return self.seconds - self.blocked
 
 
 class TypicalStep(NamedTuple):
@@ -51,7 +62,7 @@ class TypicalStep(NamedTuple):
         return self.step / self.computing
 
     def __str__(self) -> str:
-        return f"a step computes for {format_seconds(self.computing)} and waits for {format_seconds(self.waiting)}"
+        return f"a step takes {format_seconds(self.step)} and waits {format_seconds(self.waiting)} for the network"
 
 
 def merge_samples(by_process: Sequence[Sequence[StepSample]], latency: float = 0.0) -> list[StepSample]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -37,6 +38,9 @@ class WatchedModel(AutotunedModel):
         if is_capturing():  # All processes capture together, and the graph then contains torch's exchange.
             self.autotuner.stop("the script captures its step in a CUDA graph")
             self.switch(None)
+
+    def blocking(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.autotuner is None else self.autotuner.timer.blocking()
 
     def before_wait(self) -> None:
         if self.autotuner is not None:

@@ -34,6 +34,7 @@ CHANGES = (
     (RUN, "DistributedDataParallel.__init__", "Registers the communication hook that runs the plan."),
     (RUN, "DistributedDataParallel.register_comm_hook", "Handles a script's own hook, since DDP accepts only one."),
     (RUN, "DistributedDataParallel._register_builtin_comm_hook", "Does the same for torch's C++ hooks."),
+    (RUN, "DistributedDataParallel._sync_buffers", "Times the broadcast of the buffers, to find a straggler."),
     (RUN, "DistributedDataParallel.relaxed", "Gives the script the attached plan. This attribute is new."),
     (RUN, "distributed_c10d.rendezvous", "Chooses the network interface before Gloo connects."),
     (RUN, "fsdp.fully_shard", "Splits the mesh into replicas, if the run has `--shards`."),

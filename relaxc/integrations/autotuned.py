@@ -16,6 +16,7 @@ from relaxc.attach.adapter import Adapter
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.ddp_hook import DdpHook
 from relaxc.attach.plan import Plan
+from relaxc.autotune.bottleneck_search import BottleneckSearch
 from relaxc.autotune.observer import ObservedModel
 from relaxc.autotune.summary import PlanPeriod
 from relaxc.autotune.times import typical_step
@@ -50,16 +51,19 @@ def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.T
     """Collect the statistics of a model that no plan can train. Collective for `group`."""
     device = local_shard(tensors[0]).device
     torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
+    period.search = BottleneckSearch(period.plan, dist.get_process_group_ranks(group), key=device.type)
     adapter.watcher = ObservedModel(period, device, torch_bytes)
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
     """Collect run statistics for a named spec. `dtype` is what torch would send. The first call is collective."""
     if not isinstance(adapter.watcher, ObservedModel):
-        parameters = worker.checked.parameters
-        layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
+        parameters, group = worker.checked.parameters, group or dist.group.WORLD
+        layout = find_layout(group, parameters.device, shard_of(parameters)[1])
         name = worker.scheduled.manifest.title.removesuffix(".relax")
         period = PlanPeriod(name, "the user has given it", shards=layout.shards)
+        ranks, is_asynchronous = dist.get_process_group_ranks(group), worker.programs.async_exchanges is not None
+        period.search = BottleneckSearch(name, ranks, is_asynchronous, key=parameters.device.type)
         adapter.watcher = ObservedModel(
             period, parameters.device, layout.torch_bytes(gradient_bytes(parameters.tensors, dtype))
         )

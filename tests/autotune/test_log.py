@@ -27,7 +27,7 @@ from relaxc.integrations.ddp.wrapper import model_of
 from relaxc.predict import efficiency
 
 SWITCH = (
-    r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
+    r"step \d+: a step takes .* and waits .* for the network, so the run switches to (\w+) for a trial: "
     r"gradients are sent in \d bits"
 )
 KEEPS = (
@@ -83,7 +83,7 @@ def test_local_steps_are_not_suggested_where_they_may_be_refused(pool: Pool, hos
 
 def test_a_run_that_waits_only_for_the_latency_tries_no_plan(pool: Pool) -> None:
     lines = pool.run(lines_of_a_run, 2, "ab", 0.15, "latency")[0]
-    stays = ".* waits for 150 ms, but fewer bits would hardly shorten the step, so the run stays with torch's DDP"
+    stays = ".* 150 ms for the network, but fewer bits would hardly shorten the step, so the run stays with torch's DDP"
     assert_lines(lines, stays, SUGGESTION)
 
 

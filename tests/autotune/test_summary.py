@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from log_lines import logged
 
+from relaxc.autotune.bottleneck import Bottleneck, Straggler
 from relaxc.autotune.summary import PlanPeriod, RunSummary, _write, describe
 from relaxc.autotune.times import StepSample
 from relaxc.base.run_environment import REPORT
@@ -42,10 +43,33 @@ def with_plan(step: float) -> RunSummary:
 
 def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time() -> None:
     assert describe(with_plan(1.0).as_record()) == [
-        "steps 1 to 10: torch's DDP, 2 s per step, of which 75% was waiting",
-        "steps 11 to 50: a_plan, 1 s per step instead of 2 s, of which 10% was waiting",
+        "steps 1 to 10: torch's DDP, 2 s per step",
+        "steps 11 to 50: a_plan, 1 s per step instead of 2 s",
         "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 40 s",
     ]
+
+
+def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
+    summary, slow = with_plan(1.0), Straggler(2, "b", 0.9, 0.4)
+    cases = ("network", 1.0, []), ("straggler", 0.1, [slow])
+    for period, (limit, wait, named) in zip(summary._periods, cases, strict=True):
+        figures = {"network_seconds": wait, "straggler_seconds": 0.5, "bits_per_second": 8e6}
+        period.search = Mock(result=Bottleneck(limit=limit, stragglers=named, **figures))
+    with logged() as lines:
+        _write([summary])
+    assert lines[0] == (
+        "steps 1 to 10: torch's DDP, 2 s per step, limited by the network: "
+        "it waits 1 s for the network and 500 ms for stragglers, and sends at 8 Mbit/s"
+    )
+    assert "limited by a straggler" in lines[1] and lines[1].endswith("8 Mbit/s or more")
+    assert lines[3] == (
+        "rank 2 on b computes for 900 ms per step, and the other ranks for 400 ms. "
+        "Check this straggler's data loader and device, or use an asynchronous spec such as swarm"
+    )
+    stragglers = [{"rank": 2, "host": "b", "seconds": 0.9, "usual_seconds": 0.4}]
+    found = json.loads(file.read_text())["plans"][1]["bottleneck"]
+    assert found == {"limit": "straggler", "stragglers": stragglers, **figures}
 
 
 def test_a_slower_plan_has_lost_time() -> None:

@@ -61,7 +61,7 @@ def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
 @pytest.mark.parametrize("hook", ["none", "fp16"])
 def test_where_no_plan_pays_the_run_has_the_bits_of_ddp(pool: Pool, hook: str) -> None:
     lines, of_rank_1 = pool.run(on_fast_link, 2, hook)
-    assert lines == ["a step computes for 100 ms and waits for 5 ms, so the run stays with torch's DDP"]
+    assert lines == ["a step takes 105 ms and waits 5 ms for the network, so the run stays with torch's DDP"]
     assert not of_rank_1
 
 

@@ -182,6 +182,7 @@ def test_under_a_plan_only_the_pause_of_the_gpu_counts_as_waiting(pool: Pool) ->
     for samples in pool.run(time_steps_of_plan, 2):
         assert min(sum(sample.waits) for sample in samples) > 0.999 * EXCHANGE
         assert min(sample.seconds - sum(sample.waits) for sample in samples) > 0.999 * COMPUTING
+        assert all(sample.own > 0.999 * COMPUTING and sample.sending > 0.999 * EXCHANGE for sample in samples)
 
 
 def exchange_behind_the_gpu(rank: int, _workers: int) -> tuple[float, float]:

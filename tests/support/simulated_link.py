@@ -6,6 +6,7 @@ the steps of all switches are the same in each run.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -14,7 +15,6 @@ from typing import Any
 from unittest.mock import patch
 
 import loops
-import msgspec
 import pytest
 import torch.distributed as dist
 from invented_efficiencies import invent
@@ -25,6 +25,7 @@ from waiting import HANG
 from relaxc.autotune import observer, policy, preparer, tuner
 from relaxc.autotune.summary import RunRecord
 from relaxc.autotune.timer import StepTimer
+from relaxc.autotune.times import StepSample
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.predict.cost_model import CANDIDATES, Candidate
 
@@ -83,7 +84,7 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         waited = sample.steps * link.wait * FRACTIONS[link.plan]
         seconds = sample.steps * link.computing.get(link.plan, COMPUTING) + waited
         overlap = sample.steps * BACKWARD_FRACTION * COMPUTING
-        return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited, overlap=overlap)
+        return StepSample(sample.number, sample.steps, seconds, [waited], waited, overlap, waited, waited)
 
     def build(spec: str, _device: Any, dtypes: Any, *_: Any, **__: Any) -> Any:
         link.builds.append(spec)
@@ -102,5 +103,6 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch("relaxc.autotune.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.autotune.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
         stack.enter_context(patch.object(tuner, "CONNECT_SECONDS", link.connect_seconds))
+        stack.enter_context(patch("relaxc.autotune.bottleneck_search.LONG_RUN", math.inf))  # A thread logs that line.
         link.lines = stack.enter_context(logged())
         yield link

@@ -3,13 +3,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from torch import nn
 from torch._compile import _disable_dynamo as never_compiled
-from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 __all__ = ["never_compiled"]
 
@@ -54,14 +52,6 @@ def persistent_buffer_names(module: nn.Module) -> list[str]:
 def has_step_hooks(optimizer: Any) -> bool:
     """Whether the object's step runs torch's hooks. A wrapper that skips torch's constructor has none."""
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
-
-
-def prepend_step_post_hook(optimizer: Optimizer, hook: Callable[..., None]) -> RemovableHandle:
-    """Register a hook that runs after each step, before the hooks that the optimizer already has."""
-    handle = optimizer.register_step_post_hook(hook)
-    hooks: Any = optimizer._optimizer_step_post_hooks
-    hooks.move_to_end(handle.id, last=False)
-    return handle
 
 
 def has_scaled(scaler: Any) -> bool:

@@ -29,7 +29,7 @@ from relaxc.integrations.find_optimizers import skip_search_for_older_objects
 from relaxc.integrations.hsdp import flat_mesh
 from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unsupported_library
 
-REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
+REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "_sync_buffers", "relaxed")
 """The attributes that torch's class gets. Only `relaxed` is a new name: if a subclass forwards unknown attributes to
 its model, each new name would hide the model's attribute of that name."""
 START_WAIT = timedelta(minutes=1)

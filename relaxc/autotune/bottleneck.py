@@ -1,0 +1,129 @@
+"""Finds what limits a step, from the samples of all ranks: the computation, a straggler, or the network."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from statistics import fmean, median_high, median_low
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from relaxc.autotune.times import StepSample, merge_samples
+from relaxc.base.units import format_rate, format_seconds
+from relaxc.predict.cost_model import NOTABLE_FACTOR
+
+BLOCK_STEPS = 8
+"""A time is the median of the means of this many steps. The means include a data loader that stalls every few steps,
+and the median ignores an occasional evaluation. A straggler is named only after two such blocks."""
+STRAGGLER_FACTOR, STRAGGLER_SHARE = 1.25, 0.1
+"""A straggler computes this many times as long as the other ranks, and the difference is this share of a step."""
+
+
+class RankSamples(NamedTuple):
+    """The recent samples of one rank, after it has made `steps` steps with its plan."""
+
+    rank: int
+    host: str
+    steps: int
+    samples: list[StepSample]
+
+
+class Straggler(msgspec.Struct, frozen=True):
+    """A rank that computes for `seconds` in a step, while the other ranks need `usual_seconds`."""
+
+    rank: int
+    host: str
+    seconds: float
+    usual_seconds: float
+
+
+class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
+    """What limits the steps of a plan. docs/how-to/run.md describes the fields."""
+
+    limit: Literal["computation", "straggler", "network"]
+    network_seconds: float
+    straggler_seconds: float
+    bits_per_second: float | None
+    stragglers: list[Straggler]
+
+    @property
+    def kind(self) -> tuple[str, bool]:
+        return self.limit, bool(self.stragglers)
+
+    def __str__(self) -> str:
+        cause = "a straggler" if self.limit == "straggler" else f"the {self.limit}"
+        network, stragglers = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
+        line = f"limited by {cause}: it waits {network} for the network and {stragglers} for stragglers"
+        bound = "" if self.limit == "network" else " or more"  # The link may be idle within an exchange.
+        return line + (f", and sends at {format_rate(self.bits_per_second)}{bound}" if self.bits_per_second else "")
+
+    def advice(self) -> list[str]:
+        """Return the lines of the log that name the stragglers and the remedies."""
+        lines = []
+        if self.stragglers:
+            slowest, *further = self.stragglers
+            own, usual = format_seconds(slowest.seconds), format_seconds(slowest.usual_seconds)
+            line = f"rank {slowest.rank} on {slowest.host} computes for {own} per step, and the other ranks for {usual}"
+            line += f" (also slow: rank {', '.join(str(each.rank) for each in further)})" if further else ""
+            remedy = ", or use an asynchronous spec such as swarm" if self.limit == "straggler" else ""
+            lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
+        if self.limit == "network":
+            lines.append("to measure the network and find a slow host: relaxc doctor --network")
+        return lines
+
+
+def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchronous: bool) -> Bottleneck | None:
+    """Return the bottleneck, or None if the ranks have no common sample. A host sends `step_bytes` in a step."""
+    # Asynchronous ranks have no common steps, so the waits are those of rank 0.
+    by_rank = [each.samples for each in (ranks[:1] if is_asynchronous else ranks)]
+    if not (merged := merge_samples(by_rank, latency=math.inf)):
+        return None
+    by_number = [{sample.number: sample for sample in samples} for samples in by_rank]
+    rows, span = [[samples[each.number] for samples in by_number] for each in merged], merged[0].steps
+    step = _per_step((sample.seconds for sample in merged), span)
+    network = _per_step((sum(sample.waits) for sample in merged), span)
+    straggling = _per_step(map(_wait_for_slowest, rows), span)
+    senders = [rank for rank, sample in enumerate(rows[-1]) if sample.sending is not None]
+    sending = min((_per_step((_sending(row[rank], row) for row in rows), span) for rank in senders), default=0.0)
+    sending = min(max(sending, network), step)  # The exchanges of several engines may overlap.
+    is_notable = max(network, straggling) > (NOTABLE_FACTOR - 1) * (step - network - straggling)
+    return Bottleneck(
+        limit="computation" if not is_notable else "network" if network > straggling else "straggler",
+        network_seconds=network,
+        straggler_seconds=straggling,
+        bits_per_second=8 * step_bytes / sending if sending else None,
+        stragglers=_stragglers(ranks, step, span),
+    )
+
+
+def _wait_for_slowest(samples: Sequence[StepSample]) -> float:
+    """Return how long a typical rank has waited for the slowest one. `samples` cover the same steps on all ranks."""
+    blocked, own = [each.blocked for each in samples], [each.own for each in samples]
+    # A delayed exchange may hide a late rank, and a long latency lets equally fast ranks wait in turns.
+    return min(median_high(blocked) - min(blocked), max(own) - median_low(own))
+
+
+def _sending(sample: StepSample, of_all: Sequence[StepSample]) -> float:
+    """Return the seconds of a rank's exchanges, without their wait for a slower rank."""
+    longer_wait = sum(sample.waits) - min(sum(each.waits) for each in of_all)
+    return (sample.sending or 0.0) - min(longer_wait, max(each.own for each in of_all) - sample.own)
+
+
+def _stragglers(ranks: Sequence[RankSamples], step: float, span: int) -> list[Straggler]:
+    """Return the stragglers, the slowest first."""
+    if any(len(each.samples) < 2 * math.ceil(BLOCK_STEPS / span) for each in ranks):
+        return []
+    own = [_per_step((sample.own for sample in each.samples), span) for each in ranks]
+    usual = median_low(sorted(own)[:-1])
+    most = max(STRAGGLER_FACTOR * usual, usual + STRAGGLER_SHARE * step)
+    found = [Straggler(each.rank, each.host, time, usual) for each, time in zip(ranks, own, strict=True) if time > most]
+    return sorted(found, key=lambda each: -each.seconds)
+
+
+def _per_step(totals: Iterable[float], span: int) -> float:
+    """Return the typical seconds of a step (see BLOCK_STEPS). Each of `totals` covers `span` steps."""
+    values, size = list(totals), math.ceil(BLOCK_STEPS / span)
+    if len(values) < 2 * size:
+        size = 1
+    return median_low(fmean(values[end - size : end]) for end in range(len(values), size - 1, -size)) / span
