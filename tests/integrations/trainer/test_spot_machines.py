@@ -70,6 +70,11 @@ def test_a_host_with_a_checkpoint_of_another_run_fails_alone(scenario: Scenario)
     scenario("foreign_checkpoint", 2)
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_host_saves_if_sigterm_ends_the_data_loader_that_it_waits_for(scenario: Scenario, shards: int) -> None:
+    scenario("preemption_while_loading", shards)
+
+
 def test_a_joiner_keeps_its_own_schedule_if_the_donor_is_lost(scenario: Scenario) -> None:
     scenario("lost_donor", 1)
 

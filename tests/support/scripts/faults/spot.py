@@ -29,6 +29,18 @@ tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_tok
 data = datasets.Dataset.from_list([{"input_ids": row["labels"][row["labels"] >= 0].tolist()} for row in data])
 Trainer = lambda *arguments, **data: trl.SFTTrainer(*arguments, train_dataset=data["train_dataset"], processing_class=tokenizer)
 """
+SLOW_DATA = """
+import pathlib, signal
+class Slow(list):
+    loaded = 0
+    def __getitem__(self, index):
+        self.loaded += 1
+        if self.loaded == 6 * 8 and os.environ.get("RANK", "0") == "0":
+            pathlib.Path(folder + ".blocked").touch()
+            signal.pause()
+        return super().__getitem__(index)
+data = Slow(data)
+"""
 STOPS = """
 import transformers
 class Stop(transformers.TrainerCallback):
@@ -102,14 +114,20 @@ def preempt_and_restart(cluster):
         cluster.start(host)
 
 
+def terminate_with_loaders(pids):
+    """Send SIGTERM to the processes and their data loaders, as systemd and torchrun do."""
+    for pid in pids:
+        for each in [pid, *Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]:
+            os.kill(int(each), SIGTERM)
+
+
 def preemption(folder, shards, moment):
     arguments = 'enable_jit_checkpoint=True, eval_strategy="steps", eval_steps=6, dataloader_num_workers=1'
     with spot_cluster(folder, 2, shards, script=script(arguments)) as cluster:
         cluster.train_to(5)
         cluster.pause(0, moment)
-        for pid in cluster.pids(0) if moment == "update" else []:  # systemd and torchrun signal the data loaders too.
-            for each in [pid, *Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]:
-                os.kill(int(each), SIGTERM)
+        if moment == "update":
+            terminate_with_loaders(cluster.pids(0))
         preempt_and_restart(cluster)
         assert moment != "evaluation" or not cluster.values("logged", host=0)
         ends_as_plain_trainer(cluster)
@@ -145,6 +163,17 @@ def foreign_checkpoint(folder, shards):
         cluster.replace_disk(1)
         cluster.start(1)
         ends_as_plain_trainer(cluster)
+
+
+def preemption_while_loading(folder, shards):
+    """The first shard waits for the data of step 6, which the other shards have loaded."""
+    text = script("dataloader_num_workers=1, dataloader_prefetch_factor=1", SLOW_DATA, "min_workers=1")
+    with spot_cluster(folder, 1, shards, script=text) as cluster:
+        cluster.allow(12)
+        cluster.until((folder / "disk0.blocked").exists)
+        terminate_with_loaders(cluster.pids(0))
+        cluster.until(lambda: cluster.has_ended(0))
+        assert cluster.saved_step(0) == 5
 
 
 def lost_donor(folder, shards):
