@@ -128,12 +128,11 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
     )
 
 
-def foreign_state(iteration: int, view: View) -> ExchangeError:
-    """Return the error for a process whose state of `iteration` doesn't come from the run of `view`."""
+def foreign_state(iteration: int, run_iteration: int) -> ExchangeError:
+    """Return the error for a process whose state of `iteration` doesn't come from the run in the store."""
     return ExchangeError(
         "RX0654",
-        f"this worker has step {iteration} of another run than the one in the store, "
-        f"which is at step {view.iteration or view.lost_iterations}",
+        f"this worker has step {iteration} of another run than the one in the store, which is at step {run_iteration}",
         f"to join that run, move this worker's checkpoints away. To continue from step {iteration} instead, stop the "
         "other workers, move their checkpoints away, restart the store, and start this worker first",
     )

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from relaxc.base.log import logger
+from relaxc.elastic.member import refuse_foreign_checkpoint
 from relaxc.elastic.membership import Membership
 from relaxc.integrations.trainer import internals
 from relaxc.model.training_objects import parameters_of
@@ -50,9 +51,12 @@ class Checkpoints:
         self._saved_step = trainer.state.global_step
         self.wrappers = internals.wrap_saves(trainer, self._save, self._save_rng_state)
 
-    def read_identity(self, checkpoint: str) -> None:
-        with suppress(FileNotFoundError):
-            self._membership.saved_identity = Path(checkpoint, IDENTITY_FILE).read_text()
+    def load(self, checkpoint: str) -> None:
+        """Read relaxc's part of a checkpoint that Trainer has loaded."""
+        member, state, identity = self._membership, self._trainer.state, Path(checkpoint, IDENTITY_FILE)
+        member.saved_identity = identity.read_text() if identity.exists() else ""
+        if state.global_step >= state.max_steps:  # This host makes no step, so it never joins.
+            refuse_foreign_checkpoint(member, state.global_step)
 
     def save_once(self) -> None:
         """Save the current step, unless it is saved already."""

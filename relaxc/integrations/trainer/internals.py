@@ -16,7 +16,7 @@ from relaxc.errors import ModelError
 TESTED_VERSIONS = ("5.24.0",)
 METHODS = (
     "_run_epoch", "_clip_grad_norm", "_get_grad_norm", "_get_num_items_in_batch", "_maybe_log_save_evaluate",
-    "_load_rng_state", "_save_rng_state", "_save_checkpoint", "get_batch_samples",
+    "_load_rng_state", "_save_rng_state", "_save_checkpoint", "_load_optimizer_and_scheduler", "get_batch_samples",
 )  # fmt: skip
 RUN_EPOCH_ARGUMENTS = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
 """The arguments of `Trainer._run_epoch` that select the first batch."""
@@ -53,9 +53,17 @@ def has_own_loop(trainer: Any) -> bool:
     return type(trainer)._run_epoch is not transformers.Trainer._run_epoch
 
 
-def wrap_epochs(
-    trainer: Any, hook: Callable[[RunEpoch, int, int], None], on_resume: Callable[[str], None]
-) -> MethodWrapper:
+def on_resume(trainer: Any, hook: Callable[[str], None]) -> None:
+    """Call `hook` with the folder of each checkpoint that the trainer loads."""
+
+    def load(original: Callable[[str], None], checkpoint: str) -> None:
+        original(checkpoint)
+        hook(checkpoint)
+
+    MethodWrapper(trainer, "_load_optimizer_and_scheduler", load)
+
+
+def wrap_epochs(trainer: Any, hook: Callable[[RunEpoch, int, int], None]) -> MethodWrapper:
     """Call `hook` in place of each epoch. It gets a `RunEpoch`, the epoch, and the batches that Trainer would skip."""
     require(trainer, "_tr_loss", "_initial_num_input_tokens_seen", *LOSS_COUNTERS)
 
@@ -64,7 +72,6 @@ def wrap_epochs(
         is_resumed = checkpoint is not None and arguments["epoch"] == arguments["epochs_trained"]
         if is_resumed:
             trainer._load_rng_state(checkpoint)
-            on_resume(checkpoint)
 
         def run_epoch(epoch: int, skipped: int) -> None:
             # Trainer skips batches only when it resumes, so os.devnull stands in for a checkpoint. This works because

@@ -75,6 +75,10 @@ def test_a_host_saves_if_sigterm_ends_the_data_loader_that_it_waits_for(scenario
     scenario("preemption_while_loading", shards)
 
 
+def test_the_last_checkpoint_of_another_run_does_not_pass_for_the_result(scenario: Scenario) -> None:
+    scenario("finished_checkpoint", 2)
+
+
 def test_a_joiner_keeps_its_own_schedule_if_the_donor_is_lost(scenario: Scenario) -> None:
     scenario("lost_donor", 1)
 

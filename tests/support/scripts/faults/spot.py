@@ -176,6 +176,27 @@ def preemption_while_loading(folder, shards):
         assert cluster.saved_step(0) == 5
 
 
+def is_refused(cluster, host, step):
+    cluster.start(host)
+    cluster.until(lambda: cluster.has_ended(host) or cluster.step(host))
+    return f"has step {step} of another run" in cluster.log(host)
+
+
+def finished_checkpoint(folder, shards):
+    """The checkpoint of an earlier run leaves no epoch to train."""
+    text = script(code="data = data[:48]\n", elastic="min_workers=1")
+    with spot_cluster(folder, 2, shards, script=text) as cluster:
+        cluster.end([0], SIGKILL)
+        cluster.finish()
+        cluster.kill_store()
+        cluster.start_store()
+        cluster.allow(3)
+        cluster.start(0)
+        cluster.train_to(3)
+        assert is_refused(cluster, 1, 12)
+        cluster.finish()
+
+
 def lost_donor(folder, shards):
     """The donor and its disk are lost during a transfer, so the run continues from the joiner's older checkpoint."""
     with spot_cluster(folder, 2, shards, script=script()) as cluster:
