@@ -36,6 +36,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The iteration of the loaded checkpoint, or 0."""
     is_saved: bool = False
     """Whether `identity` comes from the checkpoint. Otherwise the process has drawn it."""
+    is_plain: bool = False
+    """Whether the checkpoint is known to come from no elastic run. Weights without an optimizer may come from one."""
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -367,14 +369,19 @@ class Tally:
         """Return `origin` and `foreign` of the next view. Until the run has made a step, the furthest checkpoint wins.
 
         A checkpoint without an identity may be the one from which the run began, so it is foreign only if it is ahead.
+        If the run has lost its weights, such a checkpoint restores them, unless it is plain.
         """
         origin = self.view.origin
         of_run = (m for m in members if m in self.view.members or m.origin.identity == origin.identity)
         reached = max((self.reports[m.id] or 0 for m in of_run), default=0)
         if not (self.view.number and (reached or self.run_iteration)):
             origin = max((m.origin for m in members), key=lambda each: each.iteration)
+
+        def is_ahead(other: Origin) -> bool:
+            return other.iteration > reached if reached else other.is_plain and other.iteration > origin.iteration
+
         others = (m for m in members if m.origin.identity != origin.identity)
-        return origin, tuple(m.id for m in others if m.origin.is_saved or 0 < reached < m.origin.iteration)
+        return origin, tuple(m.id for m in others if m.origin.is_saved or is_ahead(m.origin))
 
     def worst_connected(self) -> tuple[str, list[str]] | None:
         """Return the process to exclude because of broken links, and the processes at the other ends of these links.

@@ -79,6 +79,10 @@ def test_the_last_checkpoint_of_another_run_does_not_pass_for_the_result(scenari
     scenario("finished_checkpoint", 2)
 
 
+def test_a_checkpoint_of_plain_trainer_does_not_replace_a_preempted_run(scenario: Scenario) -> None:
+    scenario("plain_checkpoint", 1)
+
+
 def test_a_joiner_keeps_its_own_schedule_if_the_donor_is_lost(scenario: Scenario) -> None:
     scenario("lost_donor", 1)
 

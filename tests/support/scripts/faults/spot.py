@@ -197,6 +197,20 @@ def finished_checkpoint(folder, shards):
         cluster.finish()
 
 
+def plain_checkpoint(folder, shards):
+    """All hosts are preempted, and the first one that returns has step 8 of plain Trainer."""
+    with spot_cluster(folder, 2, shards, script=script(elastic="min_workers=1")) as cluster:
+        cluster.end([1], SIGKILL)
+        cluster.train_to(3)
+        cluster.end([0], SIGTERM)
+        plain = cluster.train_plainly()
+        cluster.replace_disk(1, cluster.disk(cluster.store_host))
+        shutil.rmtree(cluster.disk(1) / "checkpoint-12")
+        assert is_refused(cluster, 1, 8)
+        cluster.start(0)
+        assert cluster.distance(cluster.finish(), plain) < 1e-3
+
+
 def lost_donor(folder, shards):
     """The donor and its disk are lost during a transfer, so the run continues from the joiner's older checkpoint."""
     with spot_cluster(folder, 2, shards, script=script()) as cluster:
