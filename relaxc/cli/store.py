@@ -13,12 +13,14 @@ LOOPBACK = "127.0.0.1"
 ALL_ADDRESSES = ("0.0.0.0", "::")
 
 
-def store(port: int, bind: str | None = None) -> int:
+def store(port: int, bind: str | None = None, resume: str | None = None) -> int:
     """Serve a TCPStore until the process is interrupted, on the address `bind` or else on loopback.
+
+    `resume` names a run that only a worker with a checkpoint may begin.
 
     Raises UsageError if the port is taken, or the address is not one of this host.
     """
-    from relaxc.elastic.store import serve
+    from relaxc.elastic.store import require_checkpoint, serve
 
     raise_soft_limit(STORE_CLIENTS)
     host = (bind or "").strip("[]") or LOOPBACK
@@ -26,6 +28,8 @@ def store(port: int, bind: str | None = None) -> int:
         server = serve(port, reachability.listen(host, port))
     except (OSError, RuntimeError) as error:
         raise UsageError(f"no store on port {port} of {host}: {str(error).splitlines()[0]}") from error
+    if resume is not None:
+        require_checkpoint(server, resume)
     try:
         reachability.serve(host, server.port)
     except (OSError, OverflowError) as error:

@@ -83,6 +83,7 @@ class Agreement:
         self.view = view
         self._timers = Timers()
         self._logged = set[str]()
+        self._awaits_checkpoint = False
         self._verdicts = Verdicts(self._member, self._tracker, self._limits)
 
     # --- the published view
@@ -201,7 +202,9 @@ class Agreement:
         now = time.monotonic()
         if not self.view.number:
             is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
-            return [] if is_early or self._store.published is None else self._join(request)
+            has_checkpoint = request.iteration or any(tally.reports.values())
+            self._awaits_checkpoint = not has_checkpoint and bool(self._store.get("resume"))
+            return [] if is_early or self._awaits_checkpoint or self._store.published is None else self._join(request)
         self._refuse_unreachable(tally, request)
         since_application = self._timers.seconds("applied", own in tally.applicants)
         if own not in tally.applicants or since_application >= 2 * max(silent, MAX_ANSWER_AGE):
@@ -284,6 +287,8 @@ class Agreement:
         """Return a description of the processes or the event that this process waits for."""
         if self._store.published is None:
             return "a member that repairs the malformed key `view` in the store"
+        if self._awaits_checkpoint:
+            return "a worker with a checkpoint, since the store was started with --resume"
         if waiting_for == "workers":
             return f"more workers ({len(tally.candidates)} of at least {self._member.min_workers})"
         unreported = tally.present.keys() - tally.reports.keys()

@@ -136,7 +136,7 @@ def foreign_state(iteration: int, run_iteration: int) -> ExchangeError:
         "RX0654",
         f"this worker has step {iteration} of another run than the one in the store, which is at step {run_iteration}",
         f"to join that run, move this worker's checkpoints away. To continue from step {iteration} instead, stop the "
-        "other workers, move their checkpoints away, restart the store, and start this worker first",
+        "other workers, move their checkpoints away, restart the store with --resume, and start all workers",
     )
 
 

@@ -103,6 +103,11 @@ def serve(port: int, listener: socket.socket | None = None) -> TCPStore:
     return TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor)
 
 
+def require_checkpoint(server: Store, run: str) -> None:
+    """Let only a worker with a checkpoint begin `run` in this store."""
+    server.set(f"relaxc/{run}/resume", "1")
+
+
 def open_store(host: str, port: int, run: str, timeout: timedelta) -> Store:
     """Connect to the keys of a run. Raises OSError at once if no store listens, where torch would retry and warn."""
     socket.create_connection((host, port), CONNECT_TIMEOUT).close()

@@ -83,6 +83,11 @@ def test_a_checkpoint_of_plain_trainer_does_not_replace_a_preempted_run(scenario
     scenario("plain_checkpoint", 1)
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_store_with_resume_lets_a_host_with_an_empty_disk_start_first(scenario: Scenario, shards: int) -> None:
+    scenario("empty_disk_first", shards)
+
+
 def test_a_joiner_keeps_its_own_schedule_if_the_donor_is_lost(scenario: Scenario) -> None:
     scenario("lost_donor", 1)
 

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import runpy
 import shutil
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from signal import SIGKILL, SIGTERM
 
 import torch
 
+from benchmarks.fault_tolerance.chaos.worker import enter_host
 from benchmarks.fault_tolerance.spot.cluster import SCRIPT, spot_cluster
 from benchmarks.support.traffic import traffic_of
 
@@ -209,6 +211,35 @@ def plain_checkpoint(folder, shards):
         assert is_refused(cluster, 1, 8)
         cluster.start(0)
         assert cluster.distance(cluster.finish(), plain) < 1e-3
+
+
+def resuming_store(cluster):
+    enter_host(cluster.hosts.namespaces[cluster.store_host], cluster.folder / "store.log")
+    sys.argv = ["relaxc", "store", "--bind", "0.0.0.0", "--resume"]
+    runpy.run_module("relaxc", run_name="__main__")
+
+
+def empty_disk_first(folder, shards):
+    """All is lost, and a host with an empty disk begins a new run. The user follows the remedy of RX0654."""
+    with spot_cluster(folder, 2, shards, script=script("save_total_limit=1", elastic="min_workers=1")) as cluster:
+        cluster.end([1], SIGKILL)
+        cluster.train_to(8)
+        cluster.end([0], SIGKILL)
+        cluster.kill_store()
+        cluster.start_store()
+        cluster.start(1)
+        cluster.train_to(4)
+        assert is_refused(cluster, 0, 8) and "restart the store with --resume" in cluster.log(0)
+        cluster.end([1], SIGTERM)
+        cluster.replace_disk(1)
+        cluster.kill_store()
+        cluster.store = cluster.spawn(resuming_store, cluster)
+        cluster.start(1)
+        cluster.until(lambda: "a worker with a checkpoint" in cluster.log(1) or cluster.step(1))
+        cluster.start(0)
+        cluster.train_to(9)
+        ends_as_plain_trainer(cluster)
+        assert sorted(cluster.values("step", host=0)) == sorted([*range(1, 13)] * shards)
 
 
 def lost_donor(folder, shards):
