@@ -9,16 +9,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from relaxc.base.log import logger
 from relaxc.elastic.member import refuse_foreign_checkpoint
 from relaxc.elastic.membership import Membership
 from relaxc.integrations.trainer import internals
 from relaxc.model.training_objects import parameters_of
+from relaxc.worker.state.in_optimizer import KEY, state_dict_hook_of
 
 STATE_FILE = "trainer_state.json"
 """The file that Trainer writes last."""
 IDENTITY_FILE = "relaxc_run.txt"
-"""The file with the run's identity. With FSDP2, Trainer saves the optimizer without relaxc's entry."""
+"""The file with the run's identity."""
+ENTRY_FILE = "relaxc_shard_{0.shard}_of_{0.shards}.pt"
+"""The file with the plan's state of one shard. With FSDP2, Trainer saves the optimizer without relaxc's entry."""
 
 
 def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
@@ -55,6 +60,8 @@ class Checkpoints:
         """Read relaxc's part of a checkpoint that Trainer has loaded."""
         member, state, identity = self._membership, self._trainer.state, Path(checkpoint, IDENTITY_FILE)
         member.saved_identity = identity.read_text() if identity.exists() else ""
+        if (entry := Path(checkpoint, ENTRY_FILE.format(member.replica))).exists():
+            state_dict_hook_of(self._trainer.optimizer.optimizer).note_load(torch.load(entry, "cpu", weights_only=True))
         if state.global_step >= state.max_steps:  # This host makes no step, so it never joins.
             refuse_foreign_checkpoint(member, state.global_step)
 
@@ -80,9 +87,12 @@ class Checkpoints:
         self._saved_step = step
 
     def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
-        """Write the last file before `STATE_FILE`, and wait until the files of all shards are on the disk."""
+        """Write the last files before `STATE_FILE`, and wait until the files of all shards are on the disk."""
         original(folder)
-        self._membership.replica.any(False)
+        if (replica := self._membership.replica).is_sharded:
+            entry = self._trainer.optimizer.state_dict().get(KEY, {})
+            torch.save({KEY: entry}, Path(folder, ENTRY_FILE.format(replica)))
+        replica.any(False)
         for path in filter(Path.is_file, Path(folder).rglob("*")):
             with path.open("rb") as file:
                 os.fsync(file.fileno())

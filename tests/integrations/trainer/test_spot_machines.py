@@ -88,6 +88,10 @@ def test_a_store_with_resume_lets_a_host_with_an_empty_disk_start_first(scenario
     scenario("empty_disk_first", shards)
 
 
+def test_a_checkpoint_with_fsdp2_has_the_state_of_the_spec(scenario: Scenario) -> None:
+    scenario("state_of_spec", 2, FAMILIES["diloco"])
+
+
 def test_a_joiner_keeps_its_own_schedule_if_the_donor_is_lost(scenario: Scenario) -> None:
     scenario("lost_donor", 1)
 

@@ -106,7 +106,7 @@ def family(folder, shards, spec):
         ends_as_plain_trainer(cluster, 1)
         logs_as_plain_trainer(cluster, ["loss"], 0.05)
         logs_as_plain_trainer(cluster, ["num_input_tokens_seen"], 1e-9)
-        assert shards > 1 or "starts anew" not in cluster.log(0) + cluster.log(1)
+        assert "starts anew" not in cluster.log(0) + cluster.log(1)
 
 
 def preempt_and_restart(cluster):
@@ -240,6 +240,20 @@ def empty_disk_first(folder, shards):
         cluster.train_to(9)
         ends_as_plain_trainer(cluster)
         assert sorted(cluster.values("step", host=0)) == sorted([*range(1, 13)] * shards)
+
+
+def state_of_spec(folder, shards, spec):
+    """A run that resumes between two rounds ends with the weights of an uninterrupted run."""
+    with spot_cluster(
+        folder, 1, shards, spec, script(elastic="min_workers=1").replace("save_steps=4", "save_steps=6")
+    ) as cluster:
+        cluster.finish()
+        uninterrupted = torch.load(folder / "0.first"), torch.load(folder / "0.last")
+        cluster.kill_store()
+        cluster.start_store()
+        shutil.rmtree(cluster.disk(0) / "checkpoint-12")
+        cluster.start(0)
+        assert cluster.distance(cluster.finish(), uninterrupted) < 1e-5
 
 
 def lost_donor(folder, shards):
