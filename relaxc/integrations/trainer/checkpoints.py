@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from relaxc.attach.scaler_hooks import MethodWrapper
 from relaxc.base.log import logger
 from relaxc.elastic.member import refuse_foreign_checkpoint
 from relaxc.elastic.membership import Membership
@@ -77,7 +78,8 @@ class Checkpoints:
         folder = Path(args.output_dir, f"checkpoint-{step}")
         if not (optimizer := self._trainer.optimizer).state:  # Otherwise FSDP2's save would step it to create a state.
             optimizer.state.update({parameter: {} for parameter in parameters_of(optimizer)})
-        with member.end.saving():
+        with member.end.saving(), ExitStack() as undo:
+            undo.callback(MethodWrapper(self._trainer.state, "save_to_json", _write_durably).remove)
             if args.should_save:
                 folder.mkdir(parents=True, exist_ok=True)
                 (folder / STATE_FILE).unlink(missing_ok=True)
@@ -94,5 +96,15 @@ class Checkpoints:
             torch.save({KEY: entry}, Path(folder, ENTRY_FILE.format(replica)))
         replica.any(False)
         for path in filter(Path.is_file, Path(folder).rglob("*")):
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
+            _flush(path)
+
+
+def _write_durably(write: Callable[[str], None], path: str) -> None:
+    """Write `STATE_FILE` to the disk, before `save_total_limit` deletes older checkpoints or the host loses power."""
+    write(path)
+    _flush(Path(path))
+
+
+def _flush(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())

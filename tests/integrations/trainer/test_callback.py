@@ -261,6 +261,25 @@ def test_a_host_that_gets_the_state_of_the_last_step_saves_it(pool: Pool, tmp_pa
     assert (tmp_path / "1" / "checkpoint-14").exists()
 
 
+def flushed_files(rank: int, _workers: int, folder: Path, port: int) -> set[str]:
+    """Return the files that were flushed while the checkpoint of step 7 existed."""
+    become_host(rank, port)
+    trainer, paths = trainer_for("plain", folder, save_strategy="steps", save_steps=7, save_total_limit=1), set()
+
+    def record(descriptor: int) -> None:
+        if (folder / "checkpoint-7").exists():
+            paths.add(os.path.realpath(f"/proc/self/fd/{descriptor}"))
+
+    with patch("os.fsync", record):
+        train(trainer, port, FAMILIES["exact"])
+    return paths
+
+
+def test_a_checkpoint_is_on_the_disk_before_the_previous_one_is_deleted(pool: Pool, tmp_path: Path) -> None:
+    [flushed] = pool.run(flushed_files, 1, tmp_path, free_port())
+    assert flushed >= set(map(str, (tmp_path / "checkpoint-14").iterdir()))
+
+
 def with_unequal_speeds(rank: int, _workers: int, folder: Path, port: int) -> tuple[list[int], torch.Tensor]:
     """Host 0 reports three times the time of host 1. Return this host's micro-batches in each step."""
     from relaxc.integrations.trainer.shares import MicroBatchTimes
