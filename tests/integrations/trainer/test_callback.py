@@ -330,6 +330,7 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         "a scheduler that follows a metric": with_evaluation | {"lr_scheduler_type": "reduce_lr_on_plateau"},
         "auto_find_batch_size": {"auto_find_batch_size": True},
         "sync_ref_model": {},
+        "save_only_model": {"save_only_model": True},
         "ignore_data_skip": {"ignore_data_skip": True},
         "an optimizer with parameters that the model doesn't have": {},
     }
