@@ -54,7 +54,7 @@ def test_weights_and_logs_are_plain_trainers_after_a_kill_and_a_join(
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_family_resumes_after_a_preemption_of_all_hosts(scenario: Scenario, family: str, shards: int) -> None:
-    scenario("family", shards, FAMILIES[family])
+    scenario("refused_spec" if family == "asynchronous" and shards > 1 else "family", shards, FAMILIES[family])
 
 
 @pytest.mark.parametrize(("shards", "moment"), [(2, "update"), (1, "save"), (2, "evaluation")])

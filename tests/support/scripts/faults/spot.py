@@ -109,6 +109,12 @@ def family(folder, shards, spec):
         assert "starts anew" not in cluster.log(0) + cluster.log(1)
 
 
+def refused_spec(folder, shards, spec):
+    with spot_cluster(folder, 1, shards, spec, script()) as cluster:
+        cluster.until(lambda: cluster.has_ended(0))
+        assert "RX0427" in cluster.log(0)
+
+
 def preempt_and_restart(cluster):
     cluster.end([0, 1], SIGTERM)
     assert all(cluster.saved_step(host) == max(cluster.values("step", host=host)) for host in (0, 1))
