@@ -12,7 +12,7 @@ from relaxc.comm.failure import FailureMonitor, first_line
 from relaxc.comm.failure_detector import WaitLog, own_socket
 from relaxc.comm.process_groups import ProcessGroups
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.protocol import Tally, foreign_state
+from relaxc.elastic.protocol import Tally, foreign_state_error
 from relaxc.elastic.store import POLL_INTERVAL, StaleViewError
 from relaxc.elastic.verdicts import Timers
 from relaxc.errors import ExchangeError, WorkerLost
@@ -84,7 +84,7 @@ def refuse_foreign_checkpoint(membership: Membership, iteration: int) -> None:
     with membership.replica.together():
         store.read_view()
         if (view := store.published) and view.number and view.origin.identity != membership.saved_identity:
-            raise foreign_state(iteration, max(view.iteration, store.read_iteration()))
+            raise foreign_state_error(iteration, max(view.iteration, store.read_iteration()))
 
 
 def announce_detach(membership: Membership) -> None:

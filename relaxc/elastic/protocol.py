@@ -28,14 +28,14 @@ LEFT = "it has left the run"
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """The state with which a process has started. A run has the origin of the process whose state has begun it."""
+    """Says where a process's initial state comes from. A run adopts the origin of the state that it starts from."""
 
     identity: str = ""
-    """A random name that checkpoints keep. Unlike `View.run`, it outlasts the loss of all members and the store."""
+    """A random name that is saved in checkpoints. Unlike `View.run`, it survives the loss of members and store."""
     iteration: int = 0
     """The iteration of the loaded checkpoint, or 0."""
     is_saved: bool = False
-    """Whether `identity` comes from the checkpoint. Otherwise the process has drawn it."""
+    """Whether `identity` comes from the checkpoint. Otherwise the process has generated it."""
     is_plain: bool = False
     """Whether the checkpoint is known to come from no elastic run. Weights without an optimizer may come from one."""
 
@@ -81,6 +81,7 @@ class View(msgspec.Struct, frozen=True):
     lost_iterations: int = 0
     """How many iterations the run had finished, if no member has its weights any more. The members then don't train."""
     origin: Origin = Origin()
+    """The run's identity, and the iteration from which it has started."""
     foreign: tuple[str, ...] = ()
     """The ids of the members that have loaded a checkpoint of another run. They fail before they connect."""
 
@@ -130,11 +131,11 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
     )
 
 
-def foreign_state(iteration: int, run_iteration: int) -> ExchangeError:
+def foreign_state_error(iteration: int, run_iteration: int) -> ExchangeError:
     """Return the error for a process whose state of `iteration` doesn't come from the run in the store."""
     return ExchangeError(
         "RX0654",
-        f"this worker has step {iteration} of another run than the one in the store, which is at step {run_iteration}",
+        f"this worker has step {iteration} of another run, and the run in the store is at step {run_iteration}",
         f"to join that run, move this worker's checkpoints away. To continue from step {iteration} instead, stop the "
         "other workers, move their checkpoints away, restart the store with --resume, and start all workers",
     )
@@ -243,7 +244,7 @@ class Tally:
         self.next_view: View | None = None
         """The view after `view`, once the records determine it. Later records never change it."""
         self.is_finished = False
-        """Whether all members that are not lost have called detach(). Only `is_resumed_by` ends this state."""
+        """Whether all members that are not lost have called detach(). No view follows, unless the run is resumed."""
         self._asked_at: dict[str, int] = {}
         """For each process, the number of the last record that has named it as unreached."""
         self._applied_at = 0
@@ -273,14 +274,14 @@ class Tally:
         return (self.links[id].seen if id in self.links else 0) < max(self._asked_at.get(id, 0), self._applied_at)
 
     def is_resumed_by(self, member: Member) -> bool:
-        """Whether a new process has loaded the state with which the run has finished, as after an early stop."""
+        """Whether the run has finished, and `member` is a new process with the checkpoint of its last step."""
         is_of_run = member.origin.identity == self.view.origin.identity and member.id not in self.present
         return self.is_finished and is_of_run and member.origin.iteration >= max([1, *self.leaves.values()])
 
     def add(self, record: Record) -> None:
         """Apply a record. The records of a lost process are ignored until it applies again."""
         self.count += 1
-        self._resume_if_asked(record)
+        self._reopen_if_resumed(record)
         if self.next_view is not None or self.is_finished:
             return
         match record:
@@ -314,7 +315,8 @@ class Tally:
         if not self.is_finished and self.has_ended and self.waiting_for is None:
             self.next_view = self._form_view()
 
-    def _resume_if_asked(self, record: Record) -> None:
+    def _reopen_if_resumed(self, record: Record) -> None:
+        """Reopen a finished run, without its former members, if a process with its last checkpoint applies."""
         if isinstance(record, Application) and self.is_resumed_by(record.member):
             self.is_finished = False
             for id in list(self.present):
@@ -366,8 +368,9 @@ class Tally:
         return View(self.view.number + 1, tuple(members), iteration, run, lost_iterations, origin, foreign)
 
     def _compare_origins(self, members: Sequence[Member]) -> tuple[Origin, tuple[str, ...]]:
-        """Return `origin` and `foreign` of the next view. Until the run has made a step, the furthest checkpoint wins.
+        """Return the origin of the next view, and the ids of the members with a checkpoint of another run.
 
+        A run that hasn't made a step yet adopts the origin with the highest iteration.
         A checkpoint without an identity may be the one from which the run began, so it is foreign only if it is ahead.
         If the run has lost its weights, such a checkpoint restores them, unless it is plain.
         """

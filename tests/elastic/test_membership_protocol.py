@@ -262,7 +262,7 @@ def test_malformed_lines_of_a_log_are_skipped() -> None:
         (0, Origin("other", 20, True), False),
     ],
 )
-def test_only_a_run_without_a_step_takes_over_another_run(reached: int, loaded: Origin, is_foreign: bool) -> None:
+def test_a_run_adopts_a_foreign_checkpoint_only_at_step_0(reached: int, loaded: Origin, is_foreign: bool) -> None:
     joiner, live = Member("B", B.process, origin=loaded), View(1, (A,), origin=Origin("live"))
     view = Tally(live, [Join(joiner, loaded.iteration), Report("A", reached)]).next_view
     assert view is not None and view.foreign == ("B",) * is_foreign

@@ -1,4 +1,4 @@
-"""When relaxc ends a process. The tests poll in place of the thread, and all time limits have passed."""
+"""When relaxc ends a process. The test calls `_poll` itself, with negative time limits that have always expired."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Runs the script of docs/how-to/spot-machines.md on emulated hosts, with faults that follow its steps.
+"""Runs the script of docs/how-to/spot-machines.md on emulated hosts, and causes faults at chosen steps.
 
 worker.py   runs the script, records its events, and pauses it on command
-cluster.py  the hosts with their disks, and plain Trainer as the oracle
-chaos.py    seeded runs with random faults
+cluster.py  controls the hosts and their disks, and runs plain Trainer as the reference
+chaos.py    makes seeded runs with random faults
 """

@@ -2,7 +2,7 @@
 
     python -m benchmarks.fault_tolerance.spot.chaos $(seq 30) --results build/spot.jsonl
 
-A seed draws the faults. With an odd seed, each host has two processes. The command skips the seeds that have passed,
+The seed picks the faults. With an odd seed, each host has two processes. The command skips the seeds that have passed,
 and keeps the logs of a seed that fails. It needs the right to make namespaces.
 """
 
@@ -67,15 +67,15 @@ class Trial:
         }
 
     def cause(self, fault: str, moment: str, disk: str) -> None:
-        cluster, (number, count, loses_store) = self._cluster, FAULTS[fault]
+        cluster, (signal, count, loses_store) = self._cluster, FAULTS[fault]
         victims = self._draw.sample(self._hosts, len(self._hosts))[:count]
         joiner = self._pause(self._draw.choice(self._hosts), moment)
         trained = max(map(cluster.step, self._hosts))
         if loses_store:
             cluster.kill_store()
-        cluster.end(victims, number)
+        cluster.end(victims, signal)
         survivors = set(cluster.running()) - {joiner}
-        if number == SIGTERM and victims != [joiner]:
+        if signal == SIGTERM and victims != [joiner]:
             assert max(map(cluster.saved_step, victims)) >= trained - 1, "a preempted host has lost steps"
         elif survivors and len(cluster.running()) == 1:
             cluster.allow(trained + 2)  # Without the store, only an exchange shows that a host is lost.
@@ -85,7 +85,7 @@ class Trial:
         self._restart(victims, disk, is_run_known=bool(survivors) or not loses_store)
 
     def _pause(self, host: int, moment: str) -> int | None:
-        """Bring a process of the host to the moment. Return the host if it lacks the state of the run then."""
+        """Pause a process of `host` at `moment`. For a state transfer, restart the host as a joiner, and return it."""
         cluster, shard = self._cluster, self._draw.randrange(self._cluster.case.shards)
         if "transfer" in moment:
             cluster.end([host], SIGKILL)
@@ -95,12 +95,12 @@ class Trial:
         return host if "transfer" in moment else None
 
     def _replace_disk(self, host: int, disk: str) -> None:
-        """Replace a disk. If no other disk has a checkpoint, an empty disk would end the run, so the old one comes."""
+        """Replace a host's disk. Use "old" in place of "empty" if the run would otherwise lose its only checkpoint."""
         has_copy = any(self._cluster.saved_step(other) for other in self._hosts if other != host)
         self._cluster.replace_disk(host, self._disks["old" if disk == "empty" and not has_copy else disk])
 
     def _restart(self, hosts: list[int], disk: str, is_run_known: bool) -> None:
-        """Restart the hosts. The first one gets the disk."""
+        """Restart the hosts, the first one with `disk`. `is_run_known` means that the store or a member survived."""
         if not hosts:
             return
         cluster, first = self._cluster, hosts[0]

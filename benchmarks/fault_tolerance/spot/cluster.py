@@ -52,9 +52,9 @@ class SpotCluster(Cluster):
     def running(self) -> list[int]:
         return [host for host in range(self.case.members) if not self.has_ended(host)]
 
-    def end(self, hosts: list[int], number: int) -> None:
+    def end(self, hosts: list[int], signal: int) -> None:
         """Send a signal to all processes of the hosts, end all pauses, and wait for the end of these processes."""
-        self.send_signal([pid for host in hosts for pid in self.pids(host)], number)
+        self.send_signal([pid for host in hosts for pid in self.pids(host)], signal)
         self.end_pauses()
         self.until(lambda: all(map(self.has_ended, hosts)))
 
@@ -65,6 +65,7 @@ class SpotCluster(Cluster):
     # --- steps
 
     def until(self, condition: Callable[[], object]) -> None:
+        """Wait for `condition`. Raises TimeoutError after `HANG_SECONDS`, or if all hosts end before it holds."""
         if not self.wait(HANG_SECONDS, lambda: condition() or not self._members) or not (self._members or condition()):
             raise TimeoutError(f"the run hangs or has ended; its logs are in {self.folder}")
 
@@ -72,7 +73,7 @@ class SpotCluster(Cluster):
         (self.folder / "limit").write_text(str(step))
 
     def step(self, host: int) -> int:
-        """Return the step that the running processes of a host have completed, with its save. 0 before their first."""
+        """Return the last step that all running processes of a host have completed, including any save, or 0."""
         return min((max(self.values("reached", pid=pid), default=0) for pid in self.pids(host)), default=0)
 
     def train_to(self, step: int = 0) -> int:
@@ -138,7 +139,7 @@ class SpotCluster(Cluster):
         return torch.load(self.folder / f"{host}.first"), torch.load(self.folder / f"{host}.last")
 
     def distance(self, hosts: list[int], plain: tuple[torch.Tensor, torch.Tensor]) -> float:
-        """Return the largest distance of the hosts' last weights from plain Trainer's, relative to its whole update."""
+        """Return the largest distance of the hosts' last weights from plain Trainer's, relative to how far it moved."""
         first, last = plain
         weights = torch.stack([torch.load(self.folder / f"{host}.last") for host in hosts])
         return float((weights - last).norm(dim=1).max() / (last - first).norm())
@@ -151,7 +152,7 @@ def spot_cluster(
     """Start a store and `members` hosts, each with `shards` processes."""
     load_runtime()
     relaxc.compile(spec)
-    gc.freeze()  # A collection in a fork would copy all pages.
+    gc.freeze()  # A garbage collection in a forked process would copy all pages.
     folder.mkdir(parents=True, exist_ok=True)
     settings = Settings(Case(spec, (), members, shards), folder, "", seed=0, planned_iterations=0)
     with linked_hosts(members + 1, Link(1000)) as hosts, closing(SpotCluster(hosts, settings, script)) as cluster:

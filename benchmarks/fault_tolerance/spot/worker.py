@@ -38,7 +38,7 @@ MOMENTS = {
     "transfer": (TransferProgress, "add"),
     "evaluation": (Trainer, "prediction_step"),
 }
-"""The methods before which a process pauses for as long as it has an order with the moment's name."""
+"""The method of each moment. A process pauses before this method while its file `PID.order` names the moment."""
 POLL_SECONDS = 0.05
 
 
@@ -96,7 +96,7 @@ def _pause_if_ordered(moment: str) -> None:
 
 
 def _count_cpus_as_gpus(_trainer: Trainer) -> None:
-    """accelerate turns FSDP on only for accelerators."""
+    """Make accelerate treat the CPU processes as GPUs, since it turns FSDP on only for accelerators."""
     AcceleratorState._reset_state()  # noqa: SLF001
     PartialState(cpu=True).distributed_type = DistributedType.MULTI_GPU
 

@@ -1,4 +1,4 @@
-"""Saves Trainer's checkpoints so that an incomplete or a foreign one is recognized, and finds the last complete one."""
+"""Adds the run's identity to each checkpoint of a Trainer, and finds the last complete checkpoint."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from relaxc.model.training_objects import parameters_of
 from relaxc.worker.state.in_optimizer import KEY, state_dict_hook_of
 
 STATE_FILE = "trainer_state.json"
-"""The file that Trainer writes last."""
+"""The file that Trainer writes last, so it marks a checkpoint as complete."""
 IDENTITY_FILE = "relaxc_run.txt"
 """The file with the run's identity."""
 ENTRY_FILE = "relaxc_shard_{0.shard}_of_{0.shards}.pt"
@@ -28,7 +28,9 @@ ENTRY_FILE = "relaxc_shard_{0.shard}_of_{0.shards}.pt"
 
 
 def last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
-    """Find the last complete checkpoint of a Trainer. Unlike `get_last_checkpoint`, it skips an interrupted save.
+    """Find the last complete checkpoint of a Trainer.
+
+    Unlike `get_last_checkpoint` of transformers, this function skips a checkpoint whose save was interrupted.
 
     Args:
         folder: The trainer's `output_dir`, which need not exist.
@@ -66,7 +68,7 @@ class Checkpoints:
         if state.global_step >= state.max_steps:  # This host makes no step, so it never joins.
             refuse_foreign_checkpoint(member, state.global_step)
 
-    def save_once(self) -> None:
+    def save_if_unsaved(self) -> None:
         """Save the current step, unless it is saved already."""
         if (step := self._trainer.state.global_step) != self._saved_step:
             internals.save_checkpoint(self._trainer)
@@ -76,7 +78,7 @@ class Checkpoints:
     def _save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         args, step, member = self._trainer.args, self._trainer.state.global_step, self._membership
         folder = Path(args.output_dir, f"checkpoint-{step}")
-        if not (optimizer := self._trainer.optimizer).state:  # Otherwise FSDP2's save would step it to create a state.
+        if not (optimizer := self._trainer.optimizer).state:  # FSDP2's save would step an optimizer without state.
             optimizer.state.update({parameter: {} for parameter in parameters_of(optimizer)})
         with member.end.saving(), ExitStack() as undo:
             undo.callback(MethodWrapper(self._trainer.state, "save_to_json", _write_durably).remove)
@@ -85,7 +87,8 @@ class Checkpoints:
                 (folder / STATE_FILE).unlink(missing_ok=True)
                 (folder / IDENTITY_FILE).write_text(member.saved_identity or member.current.view.origin.identity)
             original(*arguments, **keywords)
-            member.replica.any(False)  # If a shard ended earlier, torchrun would end the shard that writes.
+            # This is a barrier. If one shard exited now, torchrun would kill a shard that is still writing.
+            member.replica.any(False)
         self._saved_step = step
 
     def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
@@ -94,7 +97,7 @@ class Checkpoints:
         if (replica := self._membership.replica).is_sharded:
             entry = self._trainer.optimizer.state_dict().get(KEY, {})
             torch.save({KEY: entry}, Path(folder, ENTRY_FILE.format(replica)))
-        replica.any(False)
+        replica.any(False)  # a barrier
         for path in filter(Path.is_file, Path(folder).rglob("*")):
             _flush(path)
 

@@ -21,7 +21,7 @@ METHODS = (
 RUN_EPOCH_ARGUMENTS = ("epoch", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
 """The arguments of `Trainer._run_epoch` that select the first batch."""
 LOSS_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_total_loss_scalar")
-"""With `_tr_loss`, the attributes from which Trainer computes its mean losses. They exist once training begins."""
+"""The attributes besides `_tr_loss` from which Trainer computes its mean losses. They exist once training begins."""
 
 RunEpoch = Callable[[int, int], None]
 """A function `run_epoch(epoch, skipped)` that skips the first `skipped` batches of `epoch` and trains on the rest."""
@@ -94,6 +94,8 @@ def save_checkpoint(trainer: Any) -> None:
 
 
 def wrap_logged_norm(trainer: Any, replace: Callable[[Any], Any]) -> MethodWrapper:
+    """Make Trainer log `replace(norm)` in place of the gradient norm that it has computed."""
+
     def log(original: Callable[..., None], loss: Any, norm: Any, *arguments: Any, **keywords: Any) -> None:
         original(loss, replace(norm), *arguments, **keywords)
 
@@ -110,20 +112,22 @@ def read_counters(trainer: Any) -> dict[str, Any]:
 
 
 def set_input_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
+    """Set the counts of tokens and FLOPs to those in `counters`, a result of `read_counters`."""
     state, before = trainer.state, trainer.state.num_input_tokens_seen
     state.num_input_tokens_seen, state.total_flos, trainer.current_flos = counters["inputs"]
-    trainer._initial_num_input_tokens_seen += state.num_input_tokens_seen - before  # for the tokens per second
+    trainer._initial_num_input_tokens_seen += state.num_input_tokens_seen - before  # keeps the tokens per second
     if counters["tokens of TRL"] is not None:
         trainer._total_train_tokens = counters["tokens of TRL"]
 
 
 def set_loss_counters(trainer: Any, counters: Mapping[str, Any], added_loss: float = 0.0) -> None:
+    """Set the sums of the losses to those in `counters`, and add `added_loss` to the sum that is logged next."""
     vars(trainer).update({name: counters[name] for name in LOSS_COUNTERS})
     trainer._tr_loss.fill_(counters["loss"] + added_loss)
 
 
 def count_tokens_of_trl(trainer: Any, counters: Mapping[str, Any], batches: Sequence[Any]) -> None:
-    """Add all micro-batches of a step to TRL's `num_tokens`, which has counted only those that this host has run."""
+    """Count the tokens of the whole step in TRL's `num_tokens`. TRL itself counts only this host's share."""
     if counters["tokens of TRL"] is not None and "input_ids" in batches[0]:
         own = sum(batch.get("attention_mask", torch.ones_like(batch["input_ids"])).sum() for batch in batches)
         trainer._total_train_tokens = counters["tokens of TRL"] + trainer.accelerator.gather(own).sum().item()
@@ -131,7 +135,7 @@ def count_tokens_of_trl(trainer: Any, counters: Mapping[str, Any], batches: Sequ
 
 
 def loss_weight(trainer: Any, batches: Sequence[Any]) -> float:
-    """Return the weight of micro-batches in a step's loss: their labels if Trainer counts them, else their number."""
+    """Return the number of labels in `batches` if Trainer averages the loss over labels, or else `len(batches)`."""
     labels = trainer._get_num_items_in_batch(batches, trainer.args.device)
     return len(batches) if labels is None or trainer.loss_is_scaled_for_ga is False else max(float(labels), 1.0)
 

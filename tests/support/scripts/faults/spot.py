@@ -167,7 +167,7 @@ def foreign_checkpoint(folder, shards):
         cluster.replace_disk(1, earlier.disk(0))
         cluster.start(1)
         cluster.until(lambda: cluster.has_ended(1))
-        assert "has step 8 of another run than the one in the store, which is at step 3" in cluster.log(1)
+        assert "has step 8 of another run, and the run in the store is at step 3" in cluster.log(1)
         cluster.replace_disk(1)
         cluster.start(1)
         ends_as_plain_trainer(cluster)
@@ -276,7 +276,7 @@ def lost_donor(folder, shards):
 
 
 def early_stop(folder, shards):
-    """A callback stops the run. It has finished for a host without its last checkpoint, but that one continues it."""
+    """A callback stops the run. A host with an older checkpoint gets RX0651, and the last checkpoint resumes it."""
     with spot_cluster(folder, 2, shards, script=script("enable_jit_checkpoint=True", STOPS)) as cluster:
         cluster.finish()
         shutil.rmtree(cluster.disk(1) / "checkpoint-6")
@@ -300,7 +300,7 @@ def link_bytes(folder, shards):
     with spot_cluster(folder, 2, shards, "four_bits", text.replace("save_steps=4", "save_steps=99")) as cluster:
 
         def bytes_until(step):
-            """Return what host 0 sends, without its half of the polls of the store, which grow with the time."""
+            """Return the bytes per parameter that host 0 sends, without its polls: half of what the store receives."""
             before = {host: traffic_of(cluster.hosts, host) for host in (0, cluster.store_host)}
             cluster.train_to(step)
             own, of_store = (traffic_of(cluster.hosts, host) - earlier for host, earlier in before.items())
