@@ -110,6 +110,30 @@ def test_a_worker_with_a_checkpoint_of_another_run_fails_alone(run: Run, tmp_pat
 
 
 @pytest.mark.slow
+def test_two_resumed_runs_that_meet_in_a_restarted_store_are_not_merged(run: Run, tmp_path: Path) -> None:
+    run.job |= {"spec": "exact", "min_workers": 1}
+    folders, workers = [str(tmp_path / name) for name in ("first", "second")], []
+    run.arm()
+    for folder in folders:
+        server = run.start_store()
+        run.processes.wait_for(run.start(saves=folder, place="step", when=(2, 1), signal=SIGKILL), "fault")
+    for folder in folders:
+        server.kill()
+        server = run.start_store(server.job["port"])
+        workers.append(run.start(resumes=folder, may_end=True))
+        run.until_members(workers[-1])
+        os.kill(workers[-1].pid, SIGSTOP)
+    for worker in workers:
+        os.kill(worker.pid, SIGCONT)
+    run.until(lambda: any(worker.status is not None for worker in workers))
+    [refused] = [worker for worker in workers if worker.status is not None]
+    assert refused.event("error")["code"] == "RX0654"
+    workers.remove(refused)
+    run.until_members(*workers)
+    run.end(*workers)
+
+
+@pytest.mark.slow
 def test_consensus_warns_if_a_member_dies_in_it(run: Run) -> None:
     healthy, faulty = run.begin("updates", every=5, place="consensus", signal=SIGKILL, waits=True)
     due = {"event": "consensus", "iteration": run.processes.wait_for(faulty, "fault")["iteration"]}
