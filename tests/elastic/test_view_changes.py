@@ -375,3 +375,20 @@ def test_an_edit_between_the_training_pass_and_the_step_stays(pool: Pool) -> Non
 def test_a_failure_in_the_step_in_which_a_round_is_due_loses_no_update(pool: Pool, failing: str) -> None:
     """`failing` names the method that notices the lost worker, on all ranks or on each rank."""
     assert pool.run(disturbed_step, 2, failing) == [(pytest.approx([UPDATES] * 2, abs=1e-4), 2)] * 2
+
+
+def change_views_with_rounds_in_flight(_rank: int, workers: int) -> None:
+    with same_members(workers) as membership:
+        relaxed, step = training("relax with swarm { period = 1 }", membership)
+        for _ in range(60):
+            step()
+            end_view(membership)
+        step()
+        assert membership.view.number > 60
+        relaxed.detach()
+
+
+@pytest.mark.slow
+def test_a_change_ends_although_an_asynchronous_message_arrives_during_it(pool: Pool) -> None:
+    """Gloo never frees a group that has a message for a receive that was given up, unless the group was aborted."""
+    pool.run(change_views_with_rounds_in_flight, 2)

@@ -150,7 +150,8 @@ def _make_async_exchanges(
     for group in lockstep_groups:
         by_block = {}
         for block in sorted({t.block for t in group.program.transfers if t.asynchronous}):
-            channel = native.Channel(_async_process_group(groups, len(exchanges)), window=window)
+            process_group = _async_process_group(groups, len(exchanges), failures.is_fault_tolerant)
+            channel = native.Channel(process_group, window=window)
             engine = make_engine(checked, groups, failures, channel, tolerates_failures=True)
             by_block[block] = AsyncExchange(
                 group.program, block, group.buckets, group.peer_schedules, engine, transfers, matchmaker, failures
@@ -160,8 +161,12 @@ def _make_async_exchanges(
     return ExchangeManager(exchanges, matchmaker, groups, failures) if exchanges else None
 
 
-def _async_process_group(groups: ProcessGroups, index: int) -> dist.ProcessGroup | None:
+def _async_process_group(groups: ProcessGroups, index: int, is_elastic: bool) -> dist.ProcessGroup | None:
     """Make the process group of asynchronous exchange `index`. A single worker needs none."""
     if groups.workers == 1:
         return None
-    return join_group(groups, f"async-exchange/{index}", range(groups.workers), BACKEND_TIMEOUT_FACTOR * groups.timeout)
+    name = f"async-exchange/{index}"
+    group = join_group(groups, name, range(groups.workers), BACKEND_TIMEOUT_FACTOR * groups.timeout)
+    if is_elastic:  # `groups.abort` must close this group too. `lazy_gloo` says why.
+        groups.by_channel[name] = [group]
+    return group
