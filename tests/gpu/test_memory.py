@@ -24,11 +24,12 @@ MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
 LATE = "relax gradients { compress = 4bit, delay = 1, compensate = none }"
 WHOLE_BATCHES = "algorithm a { weight -= unit_columns(weight + mean(grad)) } relax with a"
 STREAMING = "relax with streaming_diloco { period = 4, late = 1, momentum = 0.5 }"
+STEPS = {"topk": 50, "relax with late_updates": 66}
+"""These specs reach their peak late: when topk measures the compression error, and when `emphasis` is recomputed."""
 
 
 def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
-    """The largest scratch of topk belongs to the kernel that measures the compression error, in iteration 49."""
-    return added_bytes(rank, workers, spec, MODEL, steps=50 if spec == "topk" else 8)
+    return added_bytes(rank, workers, spec, MODEL, steps=STEPS.get(spec, 8))
 
 
 @pytest.mark.parametrize(
