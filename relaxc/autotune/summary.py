@@ -292,9 +292,11 @@ def describe(record: RunRecord) -> list[str]:
 
 def _describe_plan(plan: PlanRecord, unit: str) -> str:
     line = f"{unit}s {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
-    if plan.step_seconds is None:
+    if plan.step_seconds is None or plan.wait_seconds is None:
         return line
     line += f", {format_seconds(plan.step_seconds)} per {unit}"
     if plan.torch_step_seconds not in (None, plan.step_seconds):
         line += f" instead of {format_seconds(plan.torch_step_seconds or 0.0)}"
-    return f"{line}, {plan.bottleneck}" if plan.bottleneck else line
+    if plan.bottleneck is None:
+        return f"{line}, and rank 0 waits {format_seconds(plan.wait_seconds)} for the network or stragglers"
+    return f"{line}, {plan.bottleneck}"

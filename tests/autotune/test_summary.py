@@ -43,8 +43,8 @@ def with_plan(step: float) -> RunSummary:
 
 def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time() -> None:
     assert describe(with_plan(1.0).as_record()) == [
-        "steps 1 to 10: torch's DDP, 2 s per step",
-        "steps 11 to 50: a_plan, 1 s per step instead of 2 s",
+        "steps 1 to 10: torch's DDP, 2 s per step, and rank 0 waits 1.5 s for the network or stragglers",
+        "steps 11 to 50: a_plan, 1 s per step instead of 2 s, and rank 0 waits 100 ms for the network or stragglers",
         "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 40 s",
     ]
 

@@ -42,8 +42,10 @@ def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(DDP_SCRIPTS / "short.py")]
     output = relaxc_run([*forked_python(), *launcher], "--report", str(file := tmp_path / "report.json"))
-    assert re.search(r"relaxc: steps 1 to 6: torch's DDP, .* per step(, limited by .*)?\n", output), output
     report = json.loads(file.read_text())
+    waiter = "limited by .*: it" if report["plans"][0]["bottleneck"] else "and rank 0"
+    line = rf"relaxc: steps 1 to 6: torch's DDP, .* per step, {waiter} waits \d.* for the network"
+    assert re.search(line, output), output
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
     assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
 
