@@ -84,8 +84,8 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     step = _per_step((sample.seconds for sample in merged), span)
     network = _per_step((sum(sample.waits) for sample in merged), span)
     straggling = _per_step(map(_wait_for_slowest, rows), span)
-    senders = [rank for rank, sample in enumerate(rows[-1]) if sample.sending is not None]
-    sending = min((_per_step((_sending(row[rank], row) for row in rows), span) for rank in senders), default=0.0)
+    by_sender = zip(*map(_sending, rows), strict=False)
+    sending = min((_per_step(seconds, span) for seconds in by_sender), default=0.0)
     sending = min(max(sending, network), step)  # The exchanges of several engines may overlap.
     is_notable = max(network, straggling) > (NOTABLE_FACTOR - 1) * (step - network - straggling)
     return Bottleneck(
@@ -104,10 +104,14 @@ def _wait_for_slowest(samples: Sequence[StepSample]) -> float:
     return min(median_high(blocked) - min(blocked), max(own) - median_low(own))
 
 
-def _sending(sample: StepSample, of_all: Sequence[StepSample]) -> float:
-    """Return the seconds of a rank's exchanges, without their wait for a slower rank."""
-    longer_wait = sum(sample.waits) - min(sum(each.waits) for each in of_all)
-    return (sample.sending or 0.0) - min(longer_wait, max(each.own for each in of_all) - sample.own)
+def _sending(samples: Sequence[StepSample]) -> list[float]:
+    """Return the seconds of the exchanges of each rank that sends, without their wait for a slower rank."""
+    shortest_wait, slowest = min(sum(each.waits) for each in samples), max(each.own for each in samples)
+    return [
+        each.sending - min(sum(each.waits) - shortest_wait, slowest - each.own)
+        for each in samples
+        if each.sending is not None
+    ]
 
 
 def _stragglers(ranks: Sequence[RankSamples], step: float, span: int) -> list[Straggler]:

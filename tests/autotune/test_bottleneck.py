@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import PropertyMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -73,3 +74,10 @@ def test_an_asynchronous_straggler_is_named_but_limits_nobody() -> None:
     assert find_bottleneck(ranks, STEP_BYTES, is_asynchronous=False) is None
     found = judge(ranks, is_asynchronous=True)
     assert found.limit == "computation" and found.stragglers[0].rank == 1 and "swarm" not in found.advice()[0]
+
+
+def test_the_work_is_linear_in_the_ranks() -> None:
+    """The thread that judges competes with rank 0's training loop for the GIL."""
+    with patch.object(StepSample, "own", PropertyMock(return_value=1.0)) as own:
+        judge(synchronous(lambda *_: 1, 0.1, ranks=64, steps=1))
+    assert own.call_count < 10 * 64
