@@ -55,8 +55,8 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
         cause = "a straggler" if self.limit == "straggler" else f"the {self.limit}"
         network, stragglers = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
         line = f"limited by {cause}: it waits {network} for the network and {stragglers} for stragglers"
-        bound = "" if self.limit == "network" else " or more"  # The link may be idle within an exchange.
-        return line + (f", and sends at {format_rate(self.bits_per_second)}{bound}" if self.bits_per_second else "")
+        # The link may be idle within an exchange. Kernels overlap with messages, so their time can't be subtracted.
+        return line + (f", and sends at {format_rate(self.bits_per_second)} or more" if self.bits_per_second else "")
 
     def advice(self) -> list[str]:
         """Return the lines of the log that name the stragglers and the remedies."""

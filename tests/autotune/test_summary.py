@@ -60,7 +60,7 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
         _write([summary])
     assert lines[0] == (
         "steps 1 to 10: torch's DDP, 2 s per step, limited by the network: "
-        "it waits 1 s for the network and 500 ms for stragglers, and sends at 8 Mbit/s"
+        "it waits 1 s for the network and 500 ms for stragglers, and sends at 8 Mbit/s or more"
     )
     assert "limited by a straggler" in lines[1] and lines[1].endswith("8 Mbit/s or more")
     assert lines[3] == (
