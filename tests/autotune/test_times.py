@@ -76,6 +76,17 @@ def test_a_sample_that_is_unread_at_a_switch_of_plans_does_not_count_for_the_new
     assert [sample.number for sample in timer.samples()] == [2]
 
 
+def test_a_long_sample_does_not_keep_the_marks_of_each_bucket() -> None:
+    timer = StepTimer(torch.device("cpu"))
+    timer._mark = iter(range(1000)).__next__
+    timer.begin_sample(workers=[])
+    for _ in range(100):
+        with timer.blocking():
+            assert not timer._current.other_calls
+    timer.end_sample(1, steps=100, workers=[])
+    assert timer.samples()[0].blocked == 100
+
+
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
     size = ExchangeSize([], 8.0, 2, 2, has_gpu_kernels=False)
     first = StepReport(rank=0, machines={"a": 1}, built=["four_bits", "three_bits"], size=size, connected=["four_bits"])
