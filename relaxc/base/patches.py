@@ -1,4 +1,4 @@
-"""Lists each lasting change that relaxc makes to torch, to DeepSpeed or to a training process, and installs patches.
+"""Lists each lasting change that relaxc makes to torch, to a library or to a training process, and installs patches.
 
 `python -m docs.generate` writes a reference page from the table, and a test compares the table with real processes.
 """
@@ -42,6 +42,7 @@ CHANGES = (
     (RUN, "FSDPModule.__call__", "Attaches the plan, and observes each forward pass."),
     (RUN, "fsdp.register_fsdp_forward_method", "Observes the registered method as a forward pass."),
     (RUN, "_dedup_save_plans.dedup_save_plans", "Saves a distributed checkpoint from one replica, if replicas differ."),
+    (RUN, "Accelerator.gather", "Times accelerate's gather, in which Trainer waits for a straggler."),
     (RUN, "RELAXC_RUN_MARKER", "Is removed from the environment, to record that `relaxc run` has taken effect."),
     (PLAN_OR_TRAINING, "fork handlers", "Keep a forked process, such as a data loader, off relaxc's connections."),
     (WORKERS, "GLOO_SOCKET_IFNAME", "Names the interface that leads to the other hosts, unless you have set it."),

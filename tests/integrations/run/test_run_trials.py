@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,14 @@ def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
     assert re.search(line, output), output
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
     assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
+
+
+@pytest.mark.slow
+def test_the_summary_names_a_rank_of_trainer_that_loads_slowly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    output = relaxc_run([sys.executable, str(DDP_SCRIPTS / "slow_loader.py")])
+    assert "limited by a straggler" in output, output
+    assert re.search(r"rank 1 on \S+ computes for 2 s per step, and the other ranks for 1 s", output), output
 
 
 @pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="this torch can't clone a store")

@@ -1,4 +1,4 @@
-"""An import hook that patches DDP, FSDP and DeepSpeed. A process that imports none of them never imports relaxc.
+"""An import hook that patches torch, accelerate and DeepSpeed. A process without them never imports relaxc.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
@@ -15,6 +15,7 @@ PATCHES = {
     "torch": ("run.patch_ddp", "replace_ddp"),
     "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "patch_fully_shard"),
     "torch.distributed.checkpoint._dedup_save_plans": ("fsdp.patch", "save_first_replica"),
+    "accelerate.accelerator": ("run.patch_accelerate", "time_gather"),
     "deepspeed": ("deepspeed.patch", "patch_deepspeed"),
 }
 """Maps a module to the module and function in relaxc.integrations that patch it at the end of its import."""

@@ -128,6 +128,7 @@ atexit.register = spy(atexit.register, "exit handlers")
 os.register_at_fork = spy(os.register_at_fork, "fork handlers")
 threading.Thread.start = spy(threading.Thread.start, "threads")
 
+import accelerate  # noqa: E402, F401
 import torch._dynamo  # noqa: E402
 import torch.distributed.checkpoint  # noqa: E402
 import torch.distributed.fsdp  # noqa: E402
