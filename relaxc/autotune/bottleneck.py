@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median_high, median_low
 from typing import Literal, NamedTuple
@@ -68,7 +69,8 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
             line += f" (also slow: rank {', '.join(str(each.rank) for each in further)})" if further else ""
             remedy = ", or use an asynchronous spec such as swarm" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
-        if self.limit == "network":
+        is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")
+        if self.limit == "network" and not is_one_host:
             lines.append("to measure the network and find a slow host: relaxc doctor --network")
         return lines
 

@@ -52,6 +52,13 @@ def test_the_limit_the_stragglers_and_the_bandwidth(case: str) -> None:
     assert any("doctor --network" in line for line in found.advice()) == (limit == "network")
 
 
+@pytest.mark.parametrize(("on_this_host", "is_advised"), [("4", False), ("2", True)])
+def test_only_several_hosts_are_told_to_measure_the_network(on_this_host: str, is_advised: bool) -> None:
+    found = judge(synchronous(lambda *_: 1, 2, ranks=4))
+    with patch.dict("os.environ", WORLD_SIZE="4", LOCAL_WORLD_SIZE=on_this_host):
+        assert any("doctor --network" in line for line in found.advice()) == is_advised
+
+
 def test_all_ranks_of_a_slow_host_are_named() -> None:
     (line,) = judge(synchronous(lambda rank, _: 1 + (rank >= 8) + (rank == 9), 0.1, ranks=16)).advice()
     assert line.startswith("rank 9 on host1 computes for 3 s per step, and the other ranks for 1 s (also slow: rank 8,")
