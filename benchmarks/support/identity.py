@@ -25,7 +25,7 @@ from relaxc.predict.cost_model import CANDIDATES
 ROUNDS = 4
 """Rounds of a topology that go into the hash of a result."""
 AUTOMATIC = "relaxc run"
-"""Stands in the place of a spec for automatic mode, which may pick any of the default plans."""
+"""The name for automatic mode in place of a spec. Its fingerprint covers all default plans."""
 
 
 def fingerprint(spec: str) -> str:

@@ -33,7 +33,7 @@ STYLE = {
 def save(draw: Callable[[Figure], None], path: Path, sources: Sequence[Results] = ()) -> None:
     """Call `draw` with an empty figure, and write the figure to `path`, whose suffix selects the format.
 
-    A line below the plot says if a spec of its result files, `sources`, has changed.
+    `sources` are the plot's result files. A line below the plot names the specs that have changed since these runs.
     """
     with mpl.rc_context(STYLE):
         figure = Figure()

@@ -27,7 +27,7 @@ class ExchangeWatcher(Protocol):
         """The first gradient of an exchange is complete."""
 
     def blocking(self) -> AbstractContextManager[None]:
-        """The block may wait for another rank, although not all gradients are computed yet."""
+        """Return a context for a call that may wait for another rank before all gradients are computed."""
 
     def before_wait(self) -> None:
         """All gradients are computed, and the adapter begins to wait for their means."""
@@ -61,7 +61,7 @@ class Adapter:
             self.watcher.begin_exchange()
 
     def blocking(self) -> AbstractContextManager[None]:
-        """Tell the watcher that the block may wait for another rank."""
+        """Return a context that tells the watcher about a call that may wait for another rank."""
         return nullcontext() if self.watcher is None else self.watcher.blocking()
 
     def end_exchange(self, wait: Callable[[], object]) -> None:

@@ -15,10 +15,10 @@ from relaxc.base.units import format_rate, format_seconds
 from relaxc.predict.cost_model import NOTABLE_FACTOR
 
 BLOCK_STEPS = 8
-"""A time is the median of the means of this many steps. The means include a data loader that stalls every few steps,
-and the median ignores an occasional evaluation. A straggler is named only after two such blocks."""
+"""Times are averaged over blocks of this many steps, and the median block counts. The mean includes a data loader that
+stalls every few steps, and the median ignores an occasional evaluation. A straggler is named only after two blocks."""
 STRAGGLER_FACTOR, STRAGGLER_SHARE = 1.25, 0.1
-"""A straggler computes this many times as long as the other ranks, and the difference is this share of a step."""
+"""A straggler's compute time exceeds the other ranks' by more than this factor, and by this share of a step."""
 
 
 class RankSamples(NamedTuple):
@@ -31,7 +31,7 @@ class RankSamples(NamedTuple):
 
 
 class Straggler(msgspec.Struct, frozen=True):
-    """A rank that computes for `seconds` in a step, while the other ranks need `usual_seconds`."""
+    """A rank that computes for `seconds` in a step, while the median of the other ranks is `usual_seconds`."""
 
     rank: int
     host: str
@@ -50,13 +50,14 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kind(self) -> tuple[str, bool]:
+        """The limit, and whether a straggler is named. During training, each kind is logged once."""
         return self.limit, bool(self.stragglers)
 
     def __str__(self) -> str:
         cause = "a straggler" if self.limit == "straggler" else f"the {self.limit}"
         network, stragglers = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
         line = f"limited by {cause}: it waits {network} for the network and {stragglers} for stragglers"
-        # The link may be idle within an exchange. Kernels overlap with messages, so their time can't be subtracted.
+        # The rate is a lower bound, since the link may be idle during an exchange, for example while a kernel runs.
         return line + (f", and sends at {format_rate(self.bits_per_second)} or more" if self.bits_per_second else "")
 
     def advice(self) -> list[str]:
@@ -82,12 +83,13 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     if not (merged := merge_samples(by_rank, latency=math.inf)):
         return None
     by_number = [{sample.number: sample for sample in samples} for samples in by_rank]
-    rows, span = [[samples[each.number] for samples in by_number] for each in merged], merged[0].steps
-    step = _per_step((sample.seconds for sample in merged), span)
-    network = _per_step((sum(sample.waits) for sample in merged), span)
-    straggling = _per_step(map(_wait_for_slowest, rows), span)
-    by_sender = zip(*map(_sending, rows), strict=False)
-    sending = min((_per_step(seconds, span) for seconds in by_sender), default=0.0)
+    by_sample = [[samples[each.number] for samples in by_number] for each in merged]
+    span = merged[0].steps
+    step = _typical_per_step((sample.seconds for sample in merged), span)
+    network = _typical_per_step((sum(sample.waits) for sample in merged), span)
+    straggling = _typical_per_step(map(_wait_for_slowest, by_sample), span)
+    by_sender = zip(*map(_sending_seconds, by_sample), strict=False)
+    sending = min((_typical_per_step(seconds, span) for seconds in by_sender), default=0.0)
     sending = min(max(sending, network), step)  # The exchanges of several engines may overlap.
     is_notable = max(network, straggling) > (NOTABLE_FACTOR - 1) * (step - network - straggling)
     return Bottleneck(
@@ -102,12 +104,13 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
 def _wait_for_slowest(samples: Sequence[StepSample]) -> float:
     """Return how long a typical rank has waited for the slowest one. `samples` cover the same steps on all ranks."""
     blocked, own = [each.blocked for each in samples], [each.own for each in samples]
-    # A delayed exchange may hide a late rank, and a long latency lets equally fast ranks wait in turns.
+    # Either difference alone may be too large. With a long latency, equally fast ranks take turns waiting.
+    # With a delayed exchange, a rank can be slower without making the others wait.
     return min(median_high(blocked) - min(blocked), max(own) - median_low(own))
 
 
-def _sending(samples: Sequence[StepSample]) -> list[float]:
-    """Return the seconds of the exchanges of each rank that sends, without their wait for a slower rank."""
+def _sending_seconds(samples: Sequence[StepSample]) -> list[float]:
+    """Return for each sending rank how long its exchanges took, without its wait for a slower rank."""
     shortest_wait, slowest = min(sum(each.waits) for each in samples), max(each.own for each in samples)
     return [
         each.sending - min(sum(each.waits) - shortest_wait, slowest - each.own)
@@ -120,14 +123,15 @@ def _stragglers(ranks: Sequence[RankSamples], step: float, span: int) -> list[St
     """Return the stragglers, the slowest first."""
     if any(len(each.samples) < 2 * math.ceil(BLOCK_STEPS / span) for each in ranks):
         return []
-    own = [_per_step((sample.own for sample in each.samples), span) for each in ranks]
+    own = [_typical_per_step((sample.own for sample in each.samples), span) for each in ranks]
     usual = median_low(sorted(own)[:-1])
-    most = max(STRAGGLER_FACTOR * usual, usual + STRAGGLER_SHARE * step)
-    found = [Straggler(each.rank, each.host, time, usual) for each, time in zip(ranks, own, strict=True) if time > most]
+    threshold = max(STRAGGLER_FACTOR * usual, usual + STRAGGLER_SHARE * step)
+    times = zip(ranks, own, strict=True)
+    found = [Straggler(each.rank, each.host, time, usual) for each, time in times if time > threshold]
     return sorted(found, key=lambda each: -each.seconds)
 
 
-def _per_step(totals: Iterable[float], span: int) -> float:
+def _typical_per_step(totals: Iterable[float], span: int) -> float:
     """Return the typical seconds of a step (see BLOCK_STEPS). Each of `totals` covers `span` steps."""
     values, size = list(totals), math.ceil(BLOCK_STEPS / span)
     if len(values) < 2 * size:

@@ -1,6 +1,7 @@
 """Passes each rank's recent samples to rank 0 through the store, so that rank 0 can find the bottleneck.
 
-Unlike with the autotuner's reports, no rank waits for the result. If a rank has ended, rank 0 keeps its last result.
+In a *round*, each rank writes its samples once, and rank 0 evaluates them. Unlike with the autotuner's reports, no rank
+waits for the result. If a rank has ended, rank 0 keeps the result of the last complete round.
 """
 
 from __future__ import annotations
@@ -24,43 +25,44 @@ from relaxc.comm.rendezvous import own_client
 from relaxc.comm.store_reads import read_keys
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.01, 30.0
-"""The seconds between two reads of rank 0. The pause doubles after each read, and rank 0 gives up after the longest."""
-ROUND_GROWTH, MOST_UNSHARED = 0.25, 100
-"""A round is due whenever the number of samples has grown by this fraction, or by MOST_UNSHARED."""
+"""The seconds between rank 0's reads of the store. The pause doubles, and rank 0 gives up after the longest."""
+ROUND_GROWTH, MAX_ROUND_INTERVAL = 0.25, 100
+"""A round is due whenever the number of samples has grown by this fraction, or by MAX_ROUND_INTERVAL."""
 LONG_RUN = 60.0
 """A plan that has run for this many seconds logs its bottleneck, once two rounds in a row have found it."""
 
 
 class BottleneckSearch:
-    """Compares the `ranks` that train with `plan`. Searches that run at the same time need another `plan` or `key`."""
+    """Compares the `ranks` that train with `plan`. Concurrent searches must differ in `plan` or `key`."""
 
     def __init__(self, plan: str, ranks: Sequence[int], is_asynchronous: bool = False, key: str = "") -> None:
         self.result: Bottleneck | None = None
         self._plan, self._is_asynchronous = plan, is_asynchronous
         self._keys = {rank: f"relaxc/summary/{key}/{plan}/{rank}" for rank in sorted(ranks)}
-        self._samples = self._next_round = 0
+        self._sample_count = self._next_round = 0
         self._round: _Round | None = None
         self._totals: deque[tuple[int, float]] = deque(maxlen=5)
-        """The steps and the bytes at the last rounds. The mean of all steps would include an uncompressed warm-up."""
+        """The total steps and bytes at recent rounds. Their increase leaves out an earlier uncompressed warm-up."""
         self._logged: set[tuple[str, bool]] = set()
 
     def count_sample(self) -> bool:
-        """Count a sample, and return whether a round is due. If the store hangs, no further round is."""
-        self._samples += 1
-        if self._samples < self._next_round or len(self._keys) < 2 or 0 not in self._keys:
+        """Count a sample, and return whether a round is due. No round is due while the previous write hangs."""
+        self._sample_count += 1
+        if self._sample_count < self._next_round or len(self._keys) < 2 or 0 not in self._keys:
             return False
-        self._next_round = self._samples + min(int(ROUND_GROWTH * self._samples), MOST_UNSHARED)
+        self._next_round = self._sample_count + min(int(ROUND_GROWTH * self._sample_count), MAX_ROUND_INTERVAL)
         return dist.is_initialized() and (self._round is None or self._round.is_written)
 
     def start_round(self, samples: list[StepSample], steps: int, sent: float) -> None:
         """Share the recent `samples`. The plan has made `steps` steps, in which this host has `sent` bytes."""
         if samples and self._totals:
             first_steps, first_sent = self._totals[0]
-            judge = partial(self._judge, steps, (sent - first_sent) / (steps - first_steps))
-            self._round = _Round(self._keys, RankSamples(dist.get_rank(), socket.gethostname(), steps, samples), judge)
+            evaluate = partial(self._evaluate, steps, (sent - first_sent) / (steps - first_steps))
+            own = RankSamples(dist.get_rank(), socket.gethostname(), steps, samples)
+            self._round = _Round(self._keys, own, evaluate)
         self._totals.append((steps, sent))
 
-    def _judge(self, steps: int, step_bytes: float, ranks: Sequence[RankSamples]) -> bool:
+    def _evaluate(self, steps: int, step_bytes: float, ranks: Sequence[RankSamples]) -> bool:
         """Update the result, and return True, if the samples of all ranks belong to this round."""
         if not self._is_asynchronous and any(each.steps != steps for each in ranks):
             return False
@@ -75,10 +77,10 @@ class BottleneckSearch:
 
 
 class _Round:
-    """Writes `own` in a background thread. On rank 0, this thread then reads all `keys` until `judge` returns True."""
+    """Writes this rank's samples in a thread. On rank 0, it then reads all `keys` until `evaluate` returns True."""
 
-    def __init__(self, keys: dict[int, str], own: RankSamples, judge: Callable[[list[RankSamples]], bool]) -> None:
-        self._keys, self._own, self._judge = keys, own, judge
+    def __init__(self, keys: dict[int, str], own: RankSamples, evaluate: Callable[[list[RankSamples]], bool]) -> None:
+        self._keys, self._own, self._evaluate = keys, own, evaluate
         self._store = weakref.ref(default_store())  # A strong reference would keep the store's port open.
         self._pause = FIRST_PAUSE / 2
         self.is_written = False
@@ -100,4 +102,4 @@ class _Round:
         if own.rank != 0:
             return True
         decode = partial(msgspec.msgpack.decode, type=RankSamples)
-        return store.check(keys) and self._judge([decode(value) for value in read_keys(store, keys)])
+        return store.check(keys) and self._evaluate([decode(value) for value in read_keys(store, keys)])

@@ -36,7 +36,7 @@ class StepSample(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def own(self) -> float:
-        """The seconds in the script's own code, which include its data loader."""
+        """The seconds in which this rank wasn't blocked: its compute time, including the data loader."""
         return self.seconds - self.blocked
 
 

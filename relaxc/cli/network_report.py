@@ -17,7 +17,7 @@ HOW_TO_START = (
     "Start it like a training script, on each of two or more hosts:\n"
     "    torchrun --nnodes 2 --rdzv-backend c10d --rdzv-endpoint FIRST:29500 -m relaxc doctor --network"
 )
-SLOW = 0.5
+SLOW_FRACTION = 0.5
 """A bandwidth below this fraction of another one counts as slow."""
 
 
@@ -55,13 +55,13 @@ def report(hosts: list[Host]) -> Iterator[str]:
         downlink = BITS_ON_A_LINK * max(each.bytes_per_second for each in host.received)
         latency = format_seconds(min(each.latency for each in host.received))
         yield f"{host.name:{width}}{format_rate(uplink):>14}{format_rate(downlink):>14}{latency:>10}"
-        if uplink < SLOW * max(uplinks):
-            doubt = ", or the other host has a slow downlink" if len(hosts) == 2 else ""
-            findings.append(f"{host.name} has a slow uplink{doubt}.")
-        if downlink < SLOW * max(uplinks[each.sender] for each in host.received):
+        if uplink < SLOW_FRACTION * max(uplinks):
+            alternative = ", or the other host has a slow downlink" if len(hosts) == 2 else ""
+            findings.append(f"{host.name} has a slow uplink{alternative}.")
+        if downlink < SLOW_FRACTION * max(uplinks[each.sender] for each in host.received):
             findings.append(f"{host.name} has a slow downlink.")
     (sender, receiver), lowest = min(rates.items(), key=lambda item: item[1])
-    if not findings and lowest < SLOW * max(uplinks):
+    if not findings and lowest < SLOW_FRACTION * max(uplinks):
         findings.append(f"The path from {hosts[sender].name} to {hosts[receiver].name} is slow.")
     yield ""
     yield from findings or ["No host is much slower than the others."]

@@ -1,7 +1,7 @@
 """Measures the bandwidth and the latency between hosts over Gloo, for `relaxc doctor --network`.
 
 The first process of each host measures, with one peer and in one direction at a time. Otherwise a slow uplink would
-delay the acknowledgements of the other direction. It needs no C++ runtime.
+delay the acknowledgements of the other direction. The measurement needs no C++ runtime.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ TIMEOUT = timedelta(minutes=2)
 CONNECTIONS = 8
 """One TCP connection can't fill a very fast link, and may need many seconds to fill a long one."""
 ROUND_TRIPS, MIN_SECONDS, MAX_SECONDS = 80, 2.0, 8.0
-"""A direction is measured for this many round trips, within these bounds, so that TCP gets past its slow start."""
-STEADY = (0.5, 0.85)
-"""The part of this time that counts. Earlier the connections speed up, and later some of them have ended."""
+"""A measurement lasts for ROUND_TRIPS, so that TCP gets past its slow start, but from MIN_SECONDS to MAX_SECONDS."""
+STEADY_WINDOW = (0.5, 0.85)
+"""The part of a measurement that counts. Before it the connections still speed up, and after it some have ended."""
 MESSAGE_SHARE, MAX_GROWTH = 0.15, 4
-"""The messages grow by at most this factor, until each takes this share of the time."""
+"""Each message is up to MAX_GROWTH times as large as the last, until one takes MESSAGE_SHARE of the measurement."""
 MIN_BYTES, MAX_BYTES = 1 << 12, 1 << 26
 PINGS = 8
 
@@ -47,6 +47,8 @@ class Measurement(NamedTuple):
 
 
 class Host(NamedTuple):
+    """A host, with the measurements in which it was the receiver."""
+
     name: str
     processes: int
     received: list[Measurement]
@@ -76,7 +78,7 @@ def measure_hosts(place: Rendezvous) -> list[Host]:
 def peers_of(host: int, hosts: int) -> list[int]:
     """Return a host's peer in each round: its neighbours in a ring, and one host further away.
 
-    The hosts of a site tend to be neighbours, so a slow path between sites doesn't look like a slow host.
+    A neighbour is usually at the same site. Without it, a slow path between sites would look like a slow host.
     """
     pairs = [(first, (first + 1) % hosts) for start in (0, 1) for first in range(start, hosts, 2)]
     pairs += [(first, first + hosts // 2) for first in range(hosts // 2)]
@@ -115,7 +117,7 @@ def measure_link(connections: list[Connection]) -> tuple[float, float]:
 
 
 def _throughput(connection: Connection, duration: float) -> float:
-    """Fetch messages for `duration` seconds, and return the bytes per second within STEADY."""
+    """Fetch messages for `duration` seconds, and return the bytes per second within STEADY_WINDOW."""
     size, times, totals = MIN_BYTES, [0.0], [0]
     while times[-1] < duration:
         seconds = connection.fetch(size)
@@ -124,7 +126,7 @@ def _throughput(connection: Connection, duration: float) -> float:
         growth = min(MESSAGE_SHARE * duration / seconds, MAX_GROWTH)
         size = min(max(int(growth * size), MIN_BYTES), MAX_BYTES)
     connection.request(0)
-    start, end = (share * duration for share in STEADY)
+    start, end = (share * duration for share in STEADY_WINDOW)
     return float(np.interp(end, times, totals) - np.interp(start, times, totals)) / (end - start)
 
 

@@ -79,7 +79,7 @@ def wait_for_weights(membership: Membership, change_view: Callable[[], None]) ->
 
 
 def refuse_foreign_checkpoint(membership: Membership, iteration: int) -> None:
-    """Without joining, raise ExchangeError (RX0654) if the store has another run than the loaded checkpoint."""
+    """Raise ExchangeError (RX0654) if the loaded checkpoint isn't from the run in the store. This needs no join."""
     store = membership.watcher.store
     with membership.replica.together():
         store.read_view()

@@ -36,8 +36,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The iteration of the loaded checkpoint, or 0."""
     is_saved: bool = False
     """Whether `identity` comes from the checkpoint. Otherwise the process has generated it."""
-    is_plain: bool = False
-    """Whether the checkpoint is known to come from no elastic run. Weights without an optimizer may come from one."""
+    is_non_elastic: bool = False
+    """Whether a non-elastic run has saved the checkpoint. False if that is unknown, as for weights alone."""
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -372,7 +372,8 @@ class Tally:
 
         A run that hasn't made a step yet adopts the origin with the highest iteration.
         A checkpoint without an identity may be the one from which the run began, so it is foreign only if it is ahead.
-        If the run has lost its weights, such a checkpoint restores them, unless it is plain.
+        If the run has lost its weights, such a checkpoint restores them, unless it is non-elastic and newer than the
+        state from which the run began.
         """
         origin = self.view.origin
         of_run = (m for m in members if m in self.view.members or m.origin.identity == origin.identity)
@@ -381,7 +382,7 @@ class Tally:
             origin = max((m.origin for m in members), key=lambda each: each.iteration)
 
         def is_ahead(other: Origin) -> bool:
-            return other.iteration > reached if reached else other.is_plain and other.iteration > origin.iteration
+            return other.iteration > reached if reached else other.is_non_elastic and other.iteration > origin.iteration
 
         others = (m for m in members if m.origin.identity != origin.identity)
         return origin, tuple(m.id for m in others if m.origin.is_saved or is_ahead(m.origin))

@@ -81,7 +81,7 @@ class RunMetrics:
         return totals | {"staleness": max(stats["staleness"], self._earlier.get("staleness", 0))}
 
     def of_interval(self, reader: str, drift: float | None) -> Metrics:
-        """Return the metrics of `AttachedPlan.metrics`, and for the log the name `worst_parameter`."""
+        """Return the metrics of `AttachedPlan.metrics`, plus `worst_parameter`, which only the log shows."""
         totals = self.stats()
         grown = self._intervals.advance(reader, totals)
         members = int(totals["workers"] - totals.get("lost_workers", 0))

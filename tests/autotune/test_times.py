@@ -82,7 +82,7 @@ def test_a_long_sample_does_not_keep_the_marks_of_each_bucket() -> None:
     timer.begin_sample(workers=[])
     for _ in range(100):
         with timer.blocking():
-            assert not timer._current.other_calls
+            assert not timer._current.blocking_calls
     timer.end_sample(1, steps=100, workers=[])
     assert timer.samples()[0].blocked == 100
 

@@ -275,7 +275,7 @@ def test_a_foreign_checkpoint_does_not_stand_in_for_lost_weights() -> None:
     assert view is not None and (view.foreign, view.lost_iterations) == (("B",), 7)
 
 
-@pytest.mark.parametrize("loaded", [Origin("drawn", 5, is_plain=True), Origin("drawn", 20)])
+@pytest.mark.parametrize("loaded", [Origin("drawn", 5, is_non_elastic=True), Origin("drawn", 20)])
 def test_the_first_checkpoint_of_a_run_or_bare_weights_restore_its_lost_weights(loaded: Origin) -> None:
     records = [Join(Member("B", B.process, origin=loaded), loaded.iteration, 7), Lost("A", "B", "")]
     view = Tally(View(1, (A,), origin=Origin("live", 5)), records).next_view

@@ -1,4 +1,4 @@
-"""Patches accelerate under `relaxc run`, so that the run summary finds a straggler of Trainer."""
+"""Patches accelerate under `relaxc run`, so that the run summary finds a straggler in a Trainer script."""
 
 from contextlib import ExitStack
 from functools import wraps

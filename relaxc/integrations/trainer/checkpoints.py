@@ -23,7 +23,7 @@ STATE_FILE = "trainer_state.json"
 """The file that Trainer writes last, so it marks a checkpoint as complete."""
 IDENTITY_FILE = "relaxc_run.txt"
 """The file with the run's identity."""
-ENTRY_FILE = "relaxc_shard_{0.shard}_of_{0.shards}.pt"
+PLAN_STATE_FILE = "relaxc_shard_{0.shard}_of_{0.shards}.pt"
 """The file with the plan's state of one shard. With FSDP2, Trainer saves the optimizer without relaxc's entry."""
 
 
@@ -63,7 +63,7 @@ class Checkpoints:
         """Read relaxc's part of a checkpoint that Trainer has loaded."""
         member, state, identity = self._membership, self._trainer.state, Path(checkpoint, IDENTITY_FILE)
         member.saved_identity = identity.read_text() if identity.exists() else ""
-        if (entry := Path(checkpoint, ENTRY_FILE.format(member.replica))).exists():
+        if (entry := Path(checkpoint, PLAN_STATE_FILE.format(member.replica))).exists():
             state_dict_hook_of(self._trainer.optimizer.optimizer).note_load(torch.load(entry, "cpu", weights_only=True))
         if state.global_step >= state.max_steps:  # This host makes no step, so it never joins.
             refuse_foreign_checkpoint(member, state.global_step)
@@ -96,7 +96,7 @@ class Checkpoints:
         original(folder)
         if (replica := self._membership.replica).is_sharded:
             entry = self._trainer.optimizer.state_dict().get(KEY, {})
-            torch.save({KEY: entry}, Path(folder, ENTRY_FILE.format(replica)))
+            torch.save({KEY: entry}, Path(folder, PLAN_STATE_FILE.format(replica)))
         replica.any(False)  # a barrier
         for path in filter(Path.is_file, Path(folder).rglob("*")):
             _flush(path)

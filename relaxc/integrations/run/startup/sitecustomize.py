@@ -1,4 +1,4 @@
-"""An import hook that patches torch, accelerate and DeepSpeed. A process without them never imports relaxc.
+"""An import hook that patches torch, accelerate and DeepSpeed. It imports relaxc only along with them.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
