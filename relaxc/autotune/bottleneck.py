@@ -68,11 +68,11 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
             own, usual = format_seconds(slowest.seconds), format_seconds(slowest.usual_seconds)
             line = f"rank {slowest.rank} on {slowest.host} computes for {own} per step, and the other ranks for {usual}"
             line += f" (also slow: rank {', '.join(str(each.rank) for each in further)})" if further else ""
-            remedy = ", or use an asynchronous spec such as swarm" if self.limit == "straggler" else ""
+            remedy = ", or try the spec swarm if the model is not sharded" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")
         if self.limit == "network" and not is_one_host:
-            lines.append("to measure the network and find a slow host: relaxc doctor --network")
+            lines.append("to find a host with a slow link, start `relaxc doctor --network` like your script")
         return lines
 
 

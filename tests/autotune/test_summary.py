@@ -65,7 +65,7 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
     assert "limited by a straggler" in lines[1] and lines[1].endswith("8 Mbit/s or more")
     assert lines[3] == (
         "rank 2 on b computes for 900 ms per step, and the other ranks for 400 ms. "
-        "Check this straggler's data loader and device, or use an asynchronous spec such as swarm"
+        "Check this straggler's data loader and device, or try the spec swarm if the model is not sharded"
     )
     stragglers = [{"rank": 2, "host": "b", "seconds": 0.9, "usual_seconds": 0.4}]
     found = json.loads(file.read_text())["plans"][1]["bottleneck"]
