@@ -85,6 +85,7 @@ def _compare(network: str, steps: int | None, folder: Path) -> None:
         on_hosts, training = [], ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
         options = ["--spec", SPEC_WITHOUT_LINKS]
     else:
+        print(f"The {HOSTS} emulated hosts have one thread each, and a link of {network}.")
         on_hosts, training = ["relaxc", "hosts", "--network", network, "--"], ["python", *script]
         options = ["--report", str(report)]
     cores: list[float] = []

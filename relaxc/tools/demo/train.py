@@ -18,11 +18,11 @@ CONTEXT = 32
 WIDTH = 128
 HEADS = 4
 LAYERS = 2
-GLOBAL_BATCH = 48
+GLOBAL_BATCH = 192
 HELD_OUT_BATCH = 64
 LEARNING_RATE = 3e-3
 WARM_UP_STEPS = 20
-EVALUATE_EVERY = 40
+EVALUATE_EVERY = 20
 
 
 class GPT(nn.Module):
@@ -66,6 +66,8 @@ def train(steps: int) -> None:
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     held_out = draw(read_sequences(files[::10]), HELD_OUT_BATCH)
     training = read_sequences([file for index, file in enumerate(files) if index % 10])
+    if dist.get_rank() == 0:
+        print(f"The global batch has {GLOBAL_BATCH} sequences of {CONTEXT} characters.", flush=True)
 
     start = time.perf_counter()
     model = DistributedDataParallel(GPT())
@@ -90,7 +92,7 @@ def train(steps: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--steps", type=int, default=80)
     steps = parser.parse_args().steps
     dist.init_process_group("gloo")
     train(steps)  # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
