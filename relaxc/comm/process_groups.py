@@ -100,22 +100,19 @@ MAX_GATHERED = 1 << 28
 """The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
 
-def _current_thread() -> tuple[int, int]:
-    return os.getpid(), threading.get_ident()
-
-
 @dataclass
 class ControlTraffic:
     """The bytes that this worker has sent over the group `control`, and the seconds that it has waited for them."""
 
     bytes_sent: int = 0
     exposed_seconds: float = 0.0
-    training_thread: tuple[int, int] = field(default_factory=_current_thread)
-    """The waits of other threads don't hold up the training, so they don't count."""
+    training_threads: set[int] = field(default_factory=lambda: {threading.get_ident()})
+    """The threads that have attached the plan or run the loop. The waits of other threads don't count."""
+    pid: int = field(default_factory=os.getpid)
 
     def is_in_training_thread(self) -> bool:
-        """Return whether the caller runs in the thread that trains. A forked process has no such thread."""
-        return _current_thread() == self.training_thread
+        """Return whether the caller runs in a thread that trains. A forked process has no such thread."""
+        return os.getpid() == self.pid and threading.get_ident() in self.training_threads
 
 
 class RecoverableStore(Store):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -319,3 +320,17 @@ def compiled_graphs(rank: int, _workers: int, outside: bool) -> list[int]:
 @pytest.mark.parametrize("outside", [True, False])
 def test_torch_compile_cuts_its_graph_as_under_ddp(pool: Pool, outside: bool) -> None:
     assert pool.run(compiled_graphs, 1, outside) == [[3, 3]]
+
+
+def save_after_backward_in_a_thread(_rank: int, _workers: int, spec: str) -> None:
+    model, optimizer = wrap(Shuffled(), spec)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(model(torch.ones(2, WIDTH)).square().mean().backward).result()
+    optimizer.step()
+    assert "state" in optimizer.state_dict()["relaxc"].value
+    model.detach()
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_plans_state_is_saved_if_backward_has_its_own_thread_as_on_a_gpu(pool: Pool, family: str) -> None:
+    pool.run(save_after_backward_in_a_thread, 2, FAMILIES[family])
