@@ -75,7 +75,7 @@ def load_an_earlier_state(rank: int, _workers: int, wait: Wait | None) -> set[in
     return reached
 
 
-def interrupt(_gradient: torch.Tensor) -> None:
+def interrupt(_argument: object) -> None:
     dist.barrier()  # A slower process would otherwise raise the error of a lost worker.
     raise InterruptedError
 
@@ -95,6 +95,26 @@ def on_a_side_stream(rank: int, _workers: int, wait: Wait | None) -> set[int]:
     return reached
 
 
+def give_up_too_early(rank: int, _workers: int, wait: Wait | None) -> set[int]:
+    """A worker fails after the first bucket has been sent, and the CPU's wait for the kernels times out."""
+    with removed(wait) as reached, many_buckets.attached(gpu.use_device(rank), "nccl") as (model, relaxed):
+        for iteration in range(2):
+            many_buckets.step(model, relaxed, iteration)
+        side = relaxed._worker.connection.side_stream
+        with (
+            patch.object(side, "gather_earlier_bucket", interrupt),
+            patch.object(side, "_failures", has_failed=True),
+            patch.object(native.Engine, "give_up"),
+            patch.object(side._gradients, "buckets", side._gradients.buckets[:1]),  # The others were not launched.
+            pytest.raises(InterruptedError),
+        ):
+            model(2).backward()
+        model.zero_grad(set_to_none=False)
+        torch.cuda.synchronize()
+        dist.barrier()
+    return reached
+
+
 Run = tuple[Callable[..., set[int]], int, *tuple[Any, ...]]
 RUNS: list[Run] = [
     *((train, 1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed")),
@@ -104,8 +124,11 @@ RUNS: list[Run] = [
     (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),
     *((drop_a_result, 2, polls) for polls in (False, True)),
     (on_a_side_stream, 4),
+    (give_up_too_early, 4),
 ]
 """The arguments of `pool.run`. One worker sends nothing through the CPU, so no wait of the CPU hides a race."""
+SIDE_STREAM_MODULES = ("side_stream", "connection_threads", "gradients", "intra_host_sliced_mean")
+"""Only the runs with a side stream reach the waits of these modules."""
 
 
 def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
@@ -121,8 +144,8 @@ def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
     unnoticed = []
     for wait in waits + waits_of_python():
         runs = [run for run, places in zip(RUNS, reached, strict=True) if wait.path or wait.place in places]
-        if wait.path and wait.path.stem in ("side_stream", "connection_threads"):  # No other run reaches these waits.
-            runs = [run for run in runs if run[0] is on_a_side_stream]
+        if wait.path and wait.path.stem in SIDE_STREAM_MODULES:
+            runs = [run for run in runs if run[0] in (on_a_side_stream, give_up_too_early)]
         first = next((run for run in runs if gives_race(wait, run)), None)
         print(f"{wait.name}: reached by {len(runs)} runs; a race in {first}")
         if first is None:

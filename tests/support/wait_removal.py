@@ -22,7 +22,7 @@ from relaxc.base.resources import folder
 from relaxc.build.runtime_library import load_runtime
 
 PACKAGE = Path(relaxc.__file__).parent
-PYTHON_WAIT = re.compile(r"^( *)[\w.()]+\.(wait_stream|wait_event|side_stream\.synchronize)\(.*")
+PYTHON_WAIT = re.compile(r"^( *)[\w.()]+\.(wait_stream|wait_event|wait_on_stream|side_stream\.synchronize)\(.*")
 
 
 @dataclass(frozen=True)
