@@ -129,3 +129,20 @@ def unanswered(rank: int, workers: int) -> None:
 
 def test_the_next_iteration_waits_and_stop_ends_all_threads(pool: Pool) -> None:
     pool.run(unanswered, 2)
+
+
+def read_during_an_exchange(rank: int, workers: int) -> None:
+    engine = concurrent_engine(rank, workers)
+    if rank == 0:
+        receive = native.Action("receive", buffer=0, peer=1, tag=0)
+        phases = [[], [receive]]  # The time counts from the end of the first phase.
+        engine.start(engine.make_exchange([native.Piece(0, [torch.zeros(1, dtype=torch.uint8)], phases)]), 0)
+        until(lambda: engine.counters()["exchange_seconds"] > 0)
+        engine.stop()
+    dist.barrier()
+    engine.stop()
+
+
+def test_the_time_of_an_exchange_counts_before_its_end(pool: Pool) -> None:
+    """Otherwise some steps seem to have no exchange, and the autotuner concludes that the link has recovered."""
+    pool.run(read_during_an_exchange, 2)
