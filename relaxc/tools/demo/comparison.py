@@ -43,7 +43,7 @@ MIN_FREE_FRACTION = 0.75
 
 
 class Evaluation(NamedTuple):
-    """A line that train.py prints. `seconds` counts from the model's creation, so it includes autotuning."""
+    """A line that train.py prints. `seconds` counts from DDP's constructor, so it includes autotuning."""
 
     step: int
     seconds: float
@@ -51,7 +51,7 @@ class Evaluation(NamedTuple):
 
 
 class ScriptOutput(NamedTuple):
-    """The output of train.py. `ends` has the seconds from the model's creation to the end of each step."""
+    """The output of train.py. `ends` has the seconds from DDP's constructor to the end of each step."""
 
     ends: list[float]
     evaluations: list[Evaluation]

@@ -120,14 +120,14 @@ def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest
             pytest.skip(trial.reason)
     commands, output, log = runs_of_the_demo(capfd)
     assert commands == [
-        f"relaxc hosts --network 40Mbps -- python {SCRIPT} --steps 2",
-        f"relaxc hosts --network 40Mbps -- relaxc run --report report.json -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 25Mbps -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 25Mbps -- relaxc run --report report.json -- python {SCRIPT} --steps 2",
         COMPILE,
-        f"relaxc hosts --network 40Mbps -- relaxc run --spec plan -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 25Mbps -- relaxc run --spec plan -- python {SCRIPT} --steps 2",
         ALONE,
     ]
     assert "steps 1 to 2: torch's DDP" in log and "did not switch from DDP" in output
-    assert "a link of 40Mbps" in output and "The global batch has 192 sequences" in output
+    assert "a link of 25Mbps" in output and "The global batch has 256 sequences" in output
 
 
 @pytest.mark.slow
