@@ -55,19 +55,20 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         cause = "a straggler" if self.limit == "straggler" else f"the {self.limit}"
-        network, stragglers = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
-        line = f"limited by {cause}: it waits {network} for the network and {stragglers} for stragglers"
+        network, ranks = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
+        line = f"limited by {cause}: it waits {network} for the network and {ranks} for slower ranks"
         # The rate is a lower bound, since the link may be idle during an exchange, for example while a kernel runs.
         return line + (f", and sends at {format_rate(self.bits_per_second)} or more" if self.bits_per_second else "")
 
-    def advice(self) -> list[str]:
-        """Return the lines of the log that name the stragglers and the remedies."""
+    def advice(self, unit: str = "step") -> list[str]:
+        """Return the lines of the log that name the stragglers and the remedies. Times are given per `unit`."""
         lines = []
         if self.stragglers:
             slowest, *further = self.stragglers
             own, usual = format_seconds(slowest.seconds), format_seconds(slowest.usual_seconds)
-            line = f"rank {slowest.rank} on {slowest.host} computes for {own} per step, and the other ranks for {usual}"
-            line += f" (also slow: rank {', '.join(str(each.rank) for each in further)})" if further else ""
+            line = f"rank {slowest.rank} on {slowest.host} computes for {own} per {unit}"
+            line += f", and the other ranks for {usual}"
+            line += f" (more stragglers: rank {', '.join(str(each.rank) for each in further)})" if further else ""
             remedy = ", or try the spec swarm if the model is not sharded" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")

@@ -276,11 +276,12 @@ def describe(record: RunRecord) -> list[str]:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
     if bottleneck := max(record.plans, key=lambda plan: plan.steps).bottleneck:
-        lines += bottleneck.advice()
+        lines += bottleneck.advice(unit)
     if accumulates:
         lines.append(
             f"the optimizer has stepped after {record.optimizer_steps} of these {record.steps} exchanges. To exchange "
-            "once in a step, accumulate gradients within no_sync(), or with FSDP2's set_requires_all_reduce(False)"
+            "once per optimizer step, accumulate gradients within no_sync(), "
+            "or with FSDP2's set_requires_all_reduce(False)"
         )
     if spec := record.unfinished_build:
         lines.append(
@@ -298,5 +299,5 @@ def _describe_plan(plan: PlanRecord, unit: str) -> str:
     if plan.torch_step_seconds not in (None, plan.step_seconds):
         line += f" instead of {format_seconds(plan.torch_step_seconds or 0.0)}"
     if plan.bottleneck is None:
-        return f"{line}, and rank 0 waits {format_seconds(plan.wait_seconds)} for the network or stragglers"
+        return f"{line}, and rank 0 waits {format_seconds(plan.wait_seconds)} for the network or slower ranks"
     return f"{line}, {plan.bottleneck}"

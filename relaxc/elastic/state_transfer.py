@@ -264,4 +264,4 @@ def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank:
         elif rank in choice.differing:
             logger.warning("replicas differ: rank %d takes the state of rank %d", rank, choice.donor)
     if own_rank == choice.donor and donor.iterations and not donor.has_state:
-        logger.info("the run continues from iteration %d, the checkpoint of rank %d", donor.iterations, own_rank)
+        logger.info("the run continues from step %d, the checkpoint of rank %d", donor.iterations, own_rank)

@@ -197,7 +197,7 @@ def _staleness(grown: Totals, scheduled: ScheduledPlan) -> float | None:
 
 
 PHRASES = {
-    "wait_share": "waited {wait_share:.0%} of the time for the network or stragglers",
+    "wait_share": "waited {wait_share:.0%} of the time for the network or slower ranks",
     "bytes_share": "sent {percent:.3g}% of DDP's bytes",
     "compression_error": "compression error {compression_error:.2g} "
     "(worst {worst_compression_error:.2g} in {worst_parameter})",

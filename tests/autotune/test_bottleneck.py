@@ -61,7 +61,8 @@ def test_only_several_hosts_are_told_to_measure_the_network(on_this_host: str, i
 
 def test_all_ranks_of_a_slow_host_are_named() -> None:
     (line,) = judge(synchronous(lambda rank, _: 1 + (rank >= 8) + (rank == 9), 0.1, ranks=16)).advice()
-    assert line.startswith("rank 9 on host1 computes for 3 s per step, and the other ranks for 1 s (also slow: rank 8,")
+    assert line.startswith("rank 9 on host1 computes for 3 s per step, and the other ranks for 1 s (")
+    assert "(more stragglers: rank 8," in line
 
 
 def test_a_few_steps_name_nobody() -> None:

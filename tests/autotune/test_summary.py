@@ -43,8 +43,8 @@ def with_plan(step: float) -> RunSummary:
 
 def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time() -> None:
     assert describe(with_plan(1.0).as_record()) == [
-        "steps 1 to 10: torch's DDP, 2 s per step, and rank 0 waits 1.5 s for the network or stragglers",
-        "steps 11 to 50: a_plan, 1 s per step instead of 2 s, and rank 0 waits 100 ms for the network or stragglers",
+        "steps 1 to 10: torch's DDP, 2 s per step, and rank 0 waits 1.5 s for the network or slower ranks",
+        "steps 11 to 50: a_plan, 1 s per step instead of 2 s, and rank 0 waits 100 ms for the network or slower ranks",
         "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 40 s",
     ]
 
@@ -60,7 +60,7 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
         _write([summary])
     assert lines[0] == (
         "steps 1 to 10: torch's DDP, 2 s per step, limited by the network: "
-        "it waits 1 s for the network and 500 ms for stragglers, and sends at 8 Mbit/s or more"
+        "it waits 1 s for the network and 500 ms for slower ranks, and sends at 8 Mbit/s or more"
     )
     assert "limited by a straggler" in lines[1] and lines[1].endswith("8 Mbit/s or more")
     assert lines[3] == (
@@ -70,6 +70,8 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
     stragglers = [{"rank": 2, "host": "b", "seconds": 0.9, "usual_seconds": 0.4}]
     found = json.loads(file.read_text())["plans"][1]["bottleneck"]
     assert found == {"limit": "straggler", "stragglers": stragglers, **figures}
+    summary.count_optimizer_step()  # One optimizer step for all exchanges means that the script accumulates.
+    assert "computes for 900 ms per exchange" in describe(summary.as_record())[3]
 
 
 def test_a_slower_plan_has_lost_time() -> None:

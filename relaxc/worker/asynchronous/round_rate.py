@@ -12,7 +12,7 @@ FIRST_WINDOW, LONGEST_WINDOW = 16, 256
 """The rates are compared after each window of possible rounds. The window doubles up to LONGEST_WINDOW."""
 TOO_RARE = (
     "rank %d has started an asynchronous exchange %s, although the spec allows one every %.1f steps. A round is "
-    "skipped while the previous round waits for its peers or for the link, so the workers' weights may drift apart. "
+    "skipped while the previous round waits for the network or its peers, so the workers' weights may drift apart. "
     "Compress the exchange, give it a longer period, or let the workers wait with a low `async(max = N)`"
 )
 

@@ -67,7 +67,8 @@ def test_a_default_run_quantizes_its_gradients_and_logs_the_lines_of_the_documen
     output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
     assert re.findall(rf"{SWITCH} (\w+)", output) == ["two_bits"]
     assert output.count("times as fast") == 1
-    assert re.search(r"steps \d+ to \d+: two_bits, .*, limited by .* for stragglers, and sends at \S+ \w*bit/s", output)
+    summary = r"steps \d+ to \d+: two_bits, .*, limited by .* for slower ranks, and sends at \S+ \w*bit/s"
+    assert re.search(summary, output)
     assert status(["run", *shlex.split(re.findall("`(.*)` may reach a loss", output)[0]), "--", "true"]) == 0
     for page in ("docs/tutorial.md", "docs/how-to/run.md"):
         patterns = documented_lines(page)

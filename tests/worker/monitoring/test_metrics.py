@@ -81,7 +81,7 @@ def logged(rank: int, _workers: int) -> list[str]:
 def test_rank_0_logs_a_line_every_100_iterations(pool: Pool) -> None:
     (first, second), none = pool.run(logged, 2)
     assert not none and first.startswith("step 100: waited ") and second.startswith("step 200: waited ")
-    assert second.endswith("the network or stragglers, sent 100% of DDP's bytes, drift 0, staleness 0, members 2")
+    assert second.endswith("the network or slower ranks, sent 100% of DDP's bytes, drift 0, staleness 0, members 2")
 
 
 def waited(rank: int, _workers: int) -> Any:
