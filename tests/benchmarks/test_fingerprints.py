@@ -71,3 +71,16 @@ def test_the_fingerprint_of_automatic_mode_covers_its_candidates(monkeypatch: py
     before = fingerprint(AUTOMATIC)
     monkeypatch.setattr(identity, "CANDIDATES", identity.CANDIDATES[:-1])
     assert fingerprint(AUTOMATIC) != before
+
+
+@pytest.mark.slow
+def test_each_text_and_plot_names_its_result_files() -> None:
+    """Without its result files, a text or a plot can't say that a spec has changed."""
+    without_fingerprints = ("convergence", "end_to_end.fine_tuning", "papers.")
+    reports = {each: publish.report(each) for each in publish.folders() if not each.startswith(without_fingerprints)}
+    unnamed = {
+        f"{folder}.{name}"
+        for folder, report in reports.items()
+        for name in {*report.TEXTS, *report.PLOTS} - report.SOURCES.keys()
+    }
+    assert unnamed == {"scale.highlight"}  # It gives only the sizes of runs.
