@@ -176,6 +176,24 @@ def test_the_guide_shows_the_output_of_predict(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("page", "command"), [("tutorial-spec.md", "check"), ("tutorial-spec.md", "compile"), ("how-to/gpus.md", "explain")]
+)
+def test_a_page_shows_the_output_of_its_command(
+    page: str, command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    remaining = blocks(ROOT / "docs" / page)
+    while not (block := next(remaining)).text.startswith(f"relaxc {command} "):
+        if block.file is not None:
+            save(block, tmp_path / block.file)
+    with chdir(tmp_path):
+        assert status(shlex.split(block.text)[1:]) == 0
+    output = capsys.readouterr().out
+    assert set(next(remaining).text.splitlines()) <= set(output.splitlines()), output
+
+
+@pytest.mark.slow
 def test_the_site_builds(tmp_path: Path) -> None:
     """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")
