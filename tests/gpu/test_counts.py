@@ -65,6 +65,12 @@ def test_a_step_has_at_most_100_launches_and_40_waits(pool: Pool, spec: str) -> 
         assert 0 < launches <= 100 and 0 < waits <= 40
 
 
+def test_late_updates_has_at_most_160_launches_and_50_waits(pool: Pool) -> None:
+    """The expected failure above would hide any growth of these counts."""
+    for launches, waits in pool.run(count, 4, "late_updates"):
+        assert 0 < launches <= 160 and 0 < waits <= 50
+
+
 @pytest.mark.parametrize("spec", ["four_bits", "three_bits", "two_bits"])
 def test_fitted_needs_no_more_launches_or_waits_than_codecs_of_fixed_length(pool: Pool, spec: str) -> None:
     for fitted, fixed in zip(pool.run(count, 4, spec), pool.run(count, 4, FIXED_LENGTH), strict=True):
