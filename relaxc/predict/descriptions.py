@@ -115,6 +115,6 @@ def describe_memory(manifest: Manifest, parameters: Sequence[Parameter] | None, 
     if manifest.only_compresses_gradients and manifest.compresses:
         total = bytes_per_parameter(manifest, model_parameters, 2, GPUS_OF_A_HOST)[-1]
         lines.append(
-            f"The GPUs of a host divide this memory: on 2 hosts with {GPUS_OF_A_HOST} GPUs, each needs {total:.1f}."
+            f"A host's GPUs divide most of the total: on 2 hosts with {GPUS_OF_A_HOST} GPUs, each needs {total:.1f}."
         )
     return "\n".join(lines) + "\n"
