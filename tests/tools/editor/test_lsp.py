@@ -198,7 +198,7 @@ def test_hover_has_the_figures_of_explain(family: str, editor: Editor, capsys: p
     explained = capsys.readouterr().out
     assert f"  staleness: {shown['Staleness']}\n" in explained
     assert f" {float(re.search(r'[0-9.]+', shown['Sent'])[0]):.2f} MB " in explained  # for a million parameters
-    assert shown["Memory"].split()[0] == explained.partition("The GPUs of a host")[0].split()[-1]
+    assert shown["Memory"].split()[0] == explained.partition("A host's GPUs")[0].split()[-1]
 
 
 def test_hover_explains_matrices(editor: Editor) -> None:
