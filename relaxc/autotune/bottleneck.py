@@ -60,7 +60,7 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
         # The rate is a lower bound, since the link may be idle during an exchange, for example while a kernel runs.
         return line + (f", and sends at {format_rate(self.bits_per_second)} or more" if self.bits_per_second else "")
 
-    def advice(self, unit: str = "step") -> list[str]:
+    def advice(self, unit: str) -> list[str]:
         """Return the lines of the log that name the stragglers and the remedies. Times are given per `unit`."""
         lines = []
         if self.stragglers:

@@ -53,16 +53,19 @@ class BottleneckSearch:
         self._next_round = self._sample_count + min(int(ROUND_GROWTH * self._sample_count), MAX_ROUND_INTERVAL)
         return dist.is_initialized() and (self._round is None or self._round.is_written)
 
-    def start_round(self, samples: list[StepSample], steps: int, sent: float) -> None:
-        """Share the recent `samples`. The plan has made `steps` steps, in which this host has `sent` bytes."""
+    def start_round(self, samples: list[StepSample], steps: int, sent: float, unit: str) -> None:
+        """Share the recent `samples`. The plan has made `steps` steps, in which this host has `sent` bytes.
+
+        `unit` is the log's word for what `steps` counts: "step" or "micro-batch".
+        """
         if samples and self._totals:
             first_steps, first_sent = self._totals[0]
-            evaluate = partial(self._evaluate, steps, (sent - first_sent) / (steps - first_steps))
+            evaluate = partial(self._evaluate, steps, (sent - first_sent) / (steps - first_steps), unit)
             own = RankSamples(dist.get_rank(), socket.gethostname(), steps, samples)
             self._round = _Round(self._keys, own, evaluate)
         self._totals.append((steps, sent))
 
-    def _evaluate(self, steps: int, step_bytes: float, ranks: Sequence[RankSamples]) -> bool:
+    def _evaluate(self, steps: int, step_bytes: float, unit: str, ranks: Sequence[RankSamples]) -> bool:
         """Update the result, and return True, if the samples of all ranks belong to this round."""
         if not self._is_asynchronous and any(each.steps != steps for each in ranks):
             return False
@@ -70,7 +73,7 @@ class BottleneckSearch:
             is_long = steps * median(sample.seconds / sample.steps for sample in ranks[0].samples) >= LONG_RUN
             if is_long and self.result and self.result.kind == found.kind and found.kind not in self._logged:
                 self._logged.add(found.kind)
-                for line in (f"a step with {self._plan} is {found}", *found.advice()):
+                for line in (f"a {unit} with {self._plan} is {found}", *found.advice(unit)):
                     logger.info("%s", line)
             self.result = found
         return True

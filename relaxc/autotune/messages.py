@@ -6,6 +6,7 @@ import logging
 
 import torch.distributed as dist
 
+from relaxc.autotune.log_unit import PLURALS
 from relaxc.autotune.policy import Trial
 from relaxc.autotune.summary import RunSummary
 from relaxc.autotune.times import TypicalStep
@@ -32,6 +33,14 @@ class DecisionLog:
     def name_of(self, candidate: Candidate | None) -> str:
         return self.torch_name if candidate is None else candidate.spec
 
+    @property
+    def _unit(self) -> str:
+        return self._summary.pass_counter.unit
+
+    def _timing(self, times: TypicalStep) -> str:
+        total, waiting = format_seconds(times.step), format_seconds(times.waiting)
+        return f"a {self._unit} takes {total} and waits {waiting} for the network"
+
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
         if self._is_first_process and once not in self._logged_topics:
@@ -49,12 +58,12 @@ class DecisionLog:
 
     def fast_link(self, times: TypicalStep) -> None:
         if not self.reason:
-            self._decide(f"{times}, so the run stays with {self.torch_name}", stays=True)
+            self._decide(f"{self._timing(times)}, so the run stays with {self.torch_name}", stays=True)
 
     def no_gain(self, times: TypicalStep) -> None:
         if not self._has_tried:  # After a trial, the log already has a measured reason.
-            line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self.torch_name}"
-            self._decide(line, stays=True, once="no gain")
+            line = f"{self._timing(times)}, but fewer bits would hardly shorten the {self._unit}"
+            self._decide(f"{line}, so the run stays with {self.torch_name}", stays=True, once="no gain")
 
     def stopped(self, reason: str, has_plan: bool) -> None:
         verb = "goes back to" if has_plan else "stays with"
@@ -84,10 +93,11 @@ class DecisionLog:
 
     def coarser_trial(self, candidate: Candidate, times: TypicalStep, step: int) -> None:
         self._has_tried = True
-        self._decide(f"step {step}: {times}, so the run switches to {candidate.spec} for a trial: {candidate.change}")
+        decision = f"the run switches to {candidate.spec} for a trial: {candidate.change}"
+        self._decide(f"{self._unit} {step}: {self._timing(times)}, so {decision}")
 
     def earlier_trial(self, candidate: Candidate | None, times: TypicalStep, step: int) -> None:
-        self._decide(f"step {step}: {times}, so the run tries {self.name_of(candidate)} again")
+        self._decide(f"{self._unit} {step}: {self._timing(times)}, so the run tries {self.name_of(candidate)} again")
 
     def trial_kept(self, trial: Trial, times: TypicalStep, last: Candidate | None, suits_named_spec: bool) -> None:
         """Log a successful trial. `suits_named_spec` says whether the script could train with `--spec`."""
@@ -104,12 +114,14 @@ class DecisionLog:
 
     def _comparison(self, trial: Trial, times: TypicalStep, last: Candidate | None) -> str:
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
-        return f"a step takes {now} with {self.name_of(trial.candidate)}, and took {before} with {self.name_of(last)}"
+        tried, previous = self.name_of(trial.candidate), self.name_of(last)
+        return f"a {self._unit} takes {now} with {tried}, and took {before} with {previous}"
 
     def trial_unchecked(self, candidate: Candidate | None, pause: int) -> None:
         line = (
-            f"the run goes back to {self.torch_name} for at least {pause} steps, since each step of the trial had a "
-            f"gradient that isn't finite. {self.name_of(candidate)} turns the whole block of such an element into NaN. "
+            f"the run goes back to {self.torch_name} for at least {pause} {PLURALS[self._unit]}, "
+            f"since each {self._unit} of the trial had a gradient that isn't finite. "
+            f"{self.name_of(candidate)} turns the whole block of such an element into NaN. "
             "If the script replaces single elements, use `--spec bf16`"
         )
         self._decide(line, logging.WARNING)

@@ -2,6 +2,9 @@
 
 Rank 0 logs the summary when its process ends, and writes it into the file of `relaxc run --report`. If the process has
 models with different specs, each spec has a `RunSummary`, and rank 0 adds them up.
+
+In this folder and in the report, a *step* is a synchronized backward pass. If the script accumulates gradients
+without no_sync(), the log calls such a pass a micro-batch (log_unit.py).
 """
 
 from __future__ import annotations
@@ -21,13 +24,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from relaxc.autotune.bottleneck import Bottleneck
+from relaxc.autotune.log_unit import MICRO_BATCH, PLURALS, PassCounter, unit_of
 from relaxc.autotune.times import KEPT_SAMPLES, TypicalStep, typical_step
 from relaxc.base.log import logger
 from relaxc.base.run_environment import REPORT
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.version import __version__
 
-if TYPE_CHECKING:  # Each process of `relaxc run` imports this module, also if it doesn't train.
+if TYPE_CHECKING:
     from relaxc.autotune.bottleneck_search import BottleneckSearch
     from relaxc.autotune.timer import StepTimer
     from relaxc.worker.metrics import RunMetrics
@@ -35,8 +39,6 @@ if TYPE_CHECKING:  # Each process of `relaxc run` imports this module, also if i
 
 KEPT_TIMES = 10_000
 """The step time of a `PlanPeriod` is the median of at most this many measurements."""
-ACCUMULATION_RATIO = 1.5
-"""From this many exchanges per optimizer step, the log assumes accumulation, and counts exchanges and not steps."""
 
 
 class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,8 +116,7 @@ class RunSummary:
         self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
         self._earlier_bytes: weakref.WeakKeyDictionary[RunMetrics, float] = weakref.WeakKeyDictionary()
         """The last value of each counter. The new worker of a restarted plan takes over the counters of the old one."""
-        self._optimizer_steps = 0
-        self._has_new_gradients = False
+        self.pass_counter = PassCounter()
         if is_written:
             _written_summaries(os.getpid()).append(self)
 
@@ -142,24 +143,21 @@ class RunSummary:
     def count_step(self, torch_bytes: float) -> None:
         """Count a step that sends `torch_bytes` without a plan."""
         self._periods[-1].steps += 1
-        self._has_new_gradients = True
+        self.pass_counter.count_pass()
         self.count_torch_bytes(torch_bytes)
 
     def count_torch_bytes(self, torch_bytes: float) -> None:
         """Add `torch_bytes` to the bytes that the present step would send without a plan."""
         self._periods[-1].torch_bytes += torch_bytes
 
-    def count_optimizer_step(self) -> None:
-        """Count a step of an optimizer. Several optimizers that step with the same gradients count once."""
-        self._optimizer_steps += self._has_new_gradients
-        self._has_new_gradients = False
-
     def after_sample(self) -> None:
         """Share the recent samples with rank 0, if that is due. This method waits for nothing."""
         period = self._periods[-1]
         if period.search is not None and period.search.count_sample():
             self.update_bytes()
-            period.search.start_round(self._timer.samples(KEPT_SAMPLES), period.steps, period.bytes)
+            period.search.start_round(
+                self._timer.samples(KEPT_SAMPLES), period.steps, period.bytes, self.pass_counter.unit
+            )
 
     def update(self) -> None:
         """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
@@ -190,15 +188,9 @@ class RunSummary:
             bytes=sum(plan.bytes for plan in plans),
             torch_bytes=round(sum(period.torch_bytes for period in periods)),
             saved_seconds=_saved_seconds(periods),
-            optimizer_steps=self._optimizer_steps or None,
+            optimizer_steps=self.pass_counter.optimizer_steps or None,
             unfinished_build=self.unfinished_build,
         )
-
-
-def note_optimizer_step() -> None:
-    """Count a step of an optimizer in each summary of this process."""
-    for summary in _written_summaries(os.getpid()):
-        summary.count_optimizer_step()
 
 
 @cache
@@ -266,21 +258,20 @@ def describe(record: RunRecord) -> list[str]:
     """Return the lines of the log for a summary. A run that has ended in its first step has none."""
     if record.steps < 2:
         return []
-    accumulates = record.optimizer_steps is not None and record.steps >= ACCUMULATION_RATIO * record.optimizer_steps
-    unit = "exchange" if accumulates else "step"
+    unit = unit_of(record.steps, record.optimizer_steps or 0)
     lines = [_describe_plan(plan, unit) for plan in record.plans]
     if record.bytes != record.torch_bytes:
         sent, by_torch = format_bytes(record.bytes), format_bytes(record.torch_bytes)
-        total = f"{record.steps} {unit}s have sent {sent} instead of {by_torch}"
+        total = f"{record.steps} {PLURALS[unit]} have sent {sent} instead of {by_torch}"
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
     if bottleneck := max(record.plans, key=lambda plan: plan.steps).bottleneck:
         lines += bottleneck.advice(unit)
-    if accumulates:
+    if unit == MICRO_BATCH and record.optimizer_steps:
         lines.append(
-            f"the optimizer has stepped after {record.optimizer_steps} of these {record.steps} exchanges. To exchange "
-            "once per optimizer step, accumulate gradients within no_sync(), "
+            f"the optimizer has stepped after {record.optimizer_steps} of these {record.steps} micro-batches. "
+            "To synchronize only once per step, accumulate gradients within no_sync(), "
             "or with FSDP2's set_requires_all_reduce(False)"
         )
     if spec := record.unfinished_build:
@@ -292,7 +283,7 @@ def describe(record: RunRecord) -> list[str]:
 
 
 def _describe_plan(plan: PlanRecord, unit: str) -> str:
-    line = f"{unit}s {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
+    line = f"{PLURALS[unit]} {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
     if plan.step_seconds is None or plan.wait_seconds is None:
         return line
     line += f", {format_seconds(plan.step_seconds)} per {unit}"

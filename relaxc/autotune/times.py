@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from relaxc.base.units import format_seconds
-
 SAMPLES = 8
 """The number of recent samples that a decision is based on."""
 KEPT_SAMPLES = 40
@@ -60,9 +58,6 @@ class TypicalStep(NamedTuple):
     def slowdown(self) -> float:
         """The factor by which the waits lengthen the step."""
         return self.step / self.computing
-
-    def __str__(self) -> str:
-        return f"a step takes {format_seconds(self.step)} and waits {format_seconds(self.waiting)} for the network"
 
 
 def merge_samples(by_process: Sequence[Sequence[StepSample]], latency: float = 0.0) -> list[StepSample]:

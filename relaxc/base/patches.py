@@ -11,6 +11,7 @@ COMMAND = "Under `relaxc run` and `relaxc predict`"
 RUN = "Under `relaxc run`"
 PLAN_OR_TRAINING = "With a compiled or loaded plan, or once training has begun"
 WORKERS = "Once the workers have connected"
+SUMMARY = "Once a run collects its summary"
 ATTACHED = "Once a plan is attached"
 NAMED = "With a named spec"
 ELASTIC = "In elastic training"
@@ -30,7 +31,7 @@ CHANGES = (
     (WRAPPER, "GradScaler.__init__", "Records each new scaler, since a script doesn't pass it to DDP."),
     (WRAPPER, "GradScaler.__setstate__", "Records each copied or unpickled scaler."),
     (COMMAND, "sys.meta_path", "Patches each library when the script imports it."),
-    (COMMAND, "global optimizer post-hook", "Counts the steps, and notices a script on which relaxc has no effect."),
+    (COMMAND, "global optimizer post-hook", "Warns if `run` has no effect, and times the steps for `predict`."),
     (RUN, "DistributedDataParallel.__init__", "Registers the communication hook that runs the plan."),
     (RUN, "DistributedDataParallel.register_comm_hook", "Handles a script's own hook, since DDP accepts only one."),
     (RUN, "DistributedDataParallel._register_builtin_comm_hook", "Does the same for torch's C++ hooks."),
@@ -48,6 +49,7 @@ CHANGES = (
     (WORKERS, "GLOO_SOCKET_IFNAME", "Names the interface that leads to the other hosts, unless you have set it."),
     (WORKERS, "exit handlers", "Deliver the last messages, leave an elastic run, and print the run summary."),
     (WORKERS, "threads", "Exchange messages, and detect failures. Gloo's threads get the policy `SCHED_BATCH`."),
+    (SUMMARY, "global optimizer post-hook", "Counts the steps, so that the log can tell them from micro-batches."),
     (ATTACHED, "RLIMIT_NOFILE", "Raises the soft limit of open files, to make room for relaxc's sockets."),
     (NAMED, "global optimizer pre-hook", "Notices the step of an optimizer that the plan doesn't know yet."),
     (NAMED, "GradScaler.step", "Refuses a scaler that the plan needs but doesn't know. Scalers have no hooks."),

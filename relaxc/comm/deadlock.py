@@ -167,4 +167,4 @@ def describe_steps(stopped: Mapping[int, int], rank: int, position: Position) ->
 
 
 def describe_skip(rank: int, iteration: int) -> str:
-    return f"rank {rank} has skipped the step of iteration {iteration}"
+    return f"rank {rank} has skipped step {iteration + 1}"

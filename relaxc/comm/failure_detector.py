@@ -207,6 +207,8 @@ class LivenessSocket:
         self.descriptor = listener.detach()  # it stays open until the process ends
         self._server: native.LivenessServer | None = None
         self.last_pause = LastLongPause()
+        self.unit = "step"
+        """What `record_event` counts: "step" or "iteration". The peers run the same loop, so they count alike."""
 
     @property
     def process(self) -> Process:
@@ -216,7 +218,8 @@ class LivenessSocket:
         """Let the C++ runtime answer. Further calls do nothing."""
         self._server = self._server or native.LivenessServer(self.descriptor, self.process.name)
 
-    def record_event(self, iteration: int) -> None:
+    def record_event(self, iteration: int, unit: str = "step") -> None:
+        self.unit = unit
         if self._server is not None:
             self._server.record_event(iteration)
             self.last_pause.record_activity()
@@ -320,7 +323,7 @@ class History:
         if self.no_answer is not None or self.answer is None:
             return f"does not answer at {process.address}"
         activity = "waits too" if self.answer.waits else f"last active {self.answer.idle:.0f} s ago"
-        return f"in iteration {self.answer.iteration}, {activity}"
+        return f"in {own_socket().unit} {self.answer.iteration + 1}, {activity}"
 
 
 class Tracker(defaultdict[Process, History]):

@@ -151,7 +151,7 @@ def _restart_together(worker: BaseWorker, saved: Saved, follows_pass: bool, call
         event = "the plan resumes from the loaded state, without its compression errors"
     worker.checks.replicas.was_loaded = True
     if worker.progress.iterations or saved:
-        _log(worker, "step %d: %s", worker.progress.iterations, event)
+        _log(worker, "%s %d: %s", worker.metrics.unit, worker.progress.iterations, event)
 
 
 def _check_entry(saved: Saved, worker: BaseWorker, follows_pass: bool) -> tuple[State | None, str]:
@@ -269,7 +269,7 @@ def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:
             state = None if reason else from_state_dict(saved, scheduled, connection)
     except ExchangeError as caught:
         error = caught
-    own = "a state that doesn't fit" if error else f"the state of step {0 if state is None else state.passes}"
+    own = "a state that doesn't fit" if error else f"the state of iteration {0 if state is None else state.passes}"
     with connection.collective():
         loaded = connection.groups.gather(own)
     if error:
@@ -277,7 +277,7 @@ def resume_tensors(worker: BaseWorker, saved: Mapping[str, Any] | None) -> None:
     for rank, other in enumerate(loaded):
         if other != own:
             message = f"rank {connection.groups.rank} has {own}, and rank {rank} has {other}"
-            raise ExchangeError("RX0606", message, "load states of the same step on all processes")
+            raise ExchangeError("RX0606", message, "load states of the same iteration on all processes")
     if reason:
         _drop_state_dict(worker, reason)
     elif state is not None:

@@ -36,10 +36,17 @@ class RunMetrics:
         self._plan = plan
         self._steps = 0
         """The iterations that the present connection has completed."""
+        self._ddp_all_reduces = 0
+        """The synchronized backward passes of the present connection. DDP would send all gradients in each of them."""
         self._earlier: dict[str, float | int] = {}
         """The counters of the connections that have ended."""
         self._intervals = Intervals(self.stats())
         self._setup_bytes = 0.0
+
+    @property
+    def unit(self) -> str:
+        """The log's word for what `Progress.iterations` counts. A plan without an optimizer doesn't see the steps."""
+        return "step" if self._plan.checked.training.optimizers else "iteration"
 
     def link_bytes(self) -> float:
         """Return the bytes that this host has sent outside of `setting_up`. On one host, only this process counts."""
@@ -63,7 +70,7 @@ class RunMetrics:
         if self._plan.connection.programs or not keeps_state:
             names.append("iterations")
         self._earlier = {name: stats[name] for name in names if name in stats}
-        self._plan, self._steps = plan, 0
+        self._plan, self._steps, self._ddp_all_reduces = plan, 0, 0
 
     def stats(self) -> dict[str, float | int]:
         """Return the counters of all connections so far."""
@@ -72,7 +79,8 @@ class RunMetrics:
         stats = stats_of(scheduled, connection, self._steps)
         stats["control_bytes"] = control.bytes_sent
         stats["control_seconds"] = control.exposed_seconds
-        stats["ddp_bytes"] = self._steps * ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
+        per_all_reduce = ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
+        stats["ddp_bytes"] = self._ddp_all_reduces * per_all_reduce
         if scheduled.hosts.count > 1 or "host_bytes" in self._earlier:
             stats["host_bytes"] = host_bytes(stats, scheduled, connection)
         stats["bytes_sent"] += control.bytes_sent
@@ -87,13 +95,17 @@ class RunMetrics:
         members = int(totals["workers"] - totals.get("lost_workers", 0))
         return metrics_of(grown, members, drift, self._plan.scheduled, self._plan.connection)
 
+    def count_pass(self) -> None:
+        """Count a synchronized backward pass."""
+        self._ddp_all_reduces += 1
+
     def end_iteration(self, iterations: int, drift: float | None) -> None:
         """Count an iteration, and write a line to the log if it is due. The run has now completed `iterations`."""
         self._steps += 1
         if iterations % LOG_INTERVAL == 0:
             metrics = self.of_interval(LOG_READER, drift)  # on all workers, since another one may become rank 0
             if is_first_process(self._plan.connection.groups.rank, self._plan.checked.parameters):
-                logger.info("%s", log_line(iterations, metrics))
+                logger.info("%s %d: %s", self.unit, iterations, log_line(metrics))
 
 
 def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connection: Connection) -> int:
@@ -207,7 +219,7 @@ PHRASES = {
 }
 
 
-def log_line(iteration: int, metrics: Metrics) -> str:
+def log_line(metrics: Metrics) -> str:
     percent = 100 * float(metrics.get("bytes_share", 0))
     phrases = [phrase.format(**metrics, percent=percent) for name, phrase in PHRASES.items() if name in metrics]
-    return f"step {iteration}: {', '.join(phrases)}"
+    return ", ".join(phrases)

@@ -187,8 +187,8 @@ class OptimizerSkips:
             return
         rank = self._connection.groups.rank
         if not self._report.bits and self._groups is not None:
-            message = "iteration %d: the gradients of rank %d weren't finite, so it has used zeros instead"
-            logger.warning(message, iteration, rank)
+            message = "step %d: the gradients of rank %d weren't finite, so it has used zeros instead"
+            logger.warning(message, iteration + 1, rank)
         self._report = _merge([self._report, Report(1 << iteration % BITS, iteration, rank)])
 
     def _send(self, report: Report) -> None:
@@ -214,10 +214,10 @@ class OptimizerSkips:
         self._owed += count
         if count and is_first_process(self._connection.groups.rank, self._scheduled.parameters):
             logger.warning(
-                "all workers now get NaN gradients for %s. With DDP they would have got them in iteration %d, in which "
+                "all workers now get NaN gradients for %s. With DDP they would have got them in step %d, in which "
                 "the gradients of rank %d weren't finite",
                 "one step" if count == 1 else f"{count} steps",
-                report.first,
+                report.first + 1,
                 report.rank,
             )
 

@@ -49,18 +49,18 @@ def test_the_limit_the_stragglers_and_the_bandwidth(case: str) -> None:
     found = judge(synchronous(own, link))
     assert (found.limit, [each.rank for each in found.stragglers]) == (limit, named)
     assert (found.network_seconds, found.bits_per_second) == pytest.approx((link, 8 * STEP_BYTES / link))
-    assert any("doctor --network" in line for line in found.advice()) == (limit == "network")
+    assert any("doctor --network" in line for line in found.advice("step")) == (limit == "network")
 
 
 @pytest.mark.parametrize(("on_this_host", "is_advised"), [("4", False), ("2", True)])
 def test_only_several_hosts_are_told_to_measure_the_network(on_this_host: str, is_advised: bool) -> None:
     found = judge(synchronous(lambda *_: 1, 2, ranks=4))
     with patch.dict("os.environ", WORLD_SIZE="4", LOCAL_WORLD_SIZE=on_this_host):
-        assert any("doctor --network" in line for line in found.advice()) == is_advised
+        assert any("doctor --network" in line for line in found.advice("step")) == is_advised
 
 
 def test_all_ranks_of_a_slow_host_are_named() -> None:
-    (line,) = judge(synchronous(lambda rank, _: 1 + (rank >= 8) + (rank == 9), 0.1, ranks=16)).advice()
+    (line,) = judge(synchronous(lambda rank, _: 1 + (rank >= 8) + (rank == 9), 0.1, ranks=16)).advice("step")
     assert line.startswith("rank 9 on host1 computes for 3 s per step, and the other ranks for 1 s (")
     assert "(more stragglers: rank 8," in line
 
@@ -81,7 +81,7 @@ def test_an_asynchronous_straggler_is_named_but_limits_nobody() -> None:
     ranks = [RankSamples(r, "", 0, [StepSample(n - 99 * r, 1, 1 + r, [0]) for n in range(16)]) for r in range(2)]
     assert find_bottleneck(ranks, STEP_BYTES, is_asynchronous=False) is None
     found = judge(ranks, is_asynchronous=True)
-    assert found.limit == "computation" and found.stragglers[0].rank == 1 and "swarm" not in found.advice()[0]
+    assert found.limit == "computation" and found.stragglers[0].rank == 1 and "swarm" not in found.advice("step")[0]
 
 
 def test_the_work_is_linear_in_the_ranks() -> None:

@@ -36,7 +36,9 @@ PLACES = {
 
 
 @contextmanager
-def training(rank: int, hosts: str, family: str, place: str) -> Iterator[tuple[Callable[[], None], Any]]:
+def training(
+    rank: int, hosts: str, family: str, place: str, passes: int = 1
+) -> Iterator[tuple[Callable[[], None], Any]]:
     """Yield a step and the wrapper. The last rank loads for 2 s. The others load for 1 s, and wait 1 s in `place`."""
     now, due, original = [0.0], [], getattr(*PLACES[place])
     is_slow = rank == len(hosts) - 1
@@ -52,6 +54,8 @@ def training(rank: int, hosts: str, family: str, place: str) -> Iterator[tuple[C
         loops.backward(model, rank, 0)
 
     def step() -> None:
+        for _ in range(passes - 1):
+            closure()
         optimizer.step(closure)  # Lightning steps in this way.
 
     with (
@@ -101,6 +105,17 @@ def test_a_long_run_names_its_straggler_once(pool: Pool, hosts: str, family: str
     verdicts = sum("limited by a straggler: it waits 0 for the network and 1 s for" in line for line in logs[0])
     assert verdicts == (family != "asynchronous")
     assert uses_link == ((True, False, True, False) if family == "local" else (True,) * len(hosts))
+
+
+def with_accumulation(rank: int, _workers: int) -> list[str]:
+    with training(rank, "ab", "exact", "finish", passes=2) as (step, _), logged() as lines:
+        repeat_until_all(step, lambda: rank or any("this straggler" in line for line in lines))
+    return lines
+
+
+def test_a_long_run_that_accumulates_gives_the_times_of_a_micro_batch(pool: Pool) -> None:
+    log = "\n".join(pool.run(with_accumulation, 2)[0])
+    assert "a micro-batch with `relax gradients` is limited by a straggler" in log and "2 s per micro-batch" in log
 
 
 def with_switch(rank: int, _workers: int) -> Any:

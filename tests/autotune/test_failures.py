@@ -219,7 +219,8 @@ def with_nan_in_each_step(rank: int, workers: int) -> list[str]:
 
 def test_a_trial_without_a_checked_step_keeps_no_plan_and_is_repeated_later(pool: Pool) -> None:
     lines = pool.run(with_nan_in_each_step, 2)[0]
-    assert lines[1].startswith("the run goes back to torch's DDP for at least 20 steps") and "--spec bf16" in lines[1]
+    assert lines[1].startswith("the run goes back to torch's DDP for at least 20 micro-batches")  # No optimizer steps.
+    assert "--spec bf16" in lines[1]
     assert lines[3].startswith("the run keeps four_bits")
 
 

@@ -7,7 +7,9 @@ import multiprocessing
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgspec
 import pytest
+import torch
 from log_lines import logged
 
 from relaxc.autotune.bottleneck import Bottleneck, Straggler
@@ -22,6 +24,10 @@ def new_summary(is_written: bool = False) -> RunSummary:
     return RunSummary(Mock(samples=list), is_written)
 
 
+def step_an_optimizer() -> None:
+    torch.optim.SGD([torch.zeros(1)]).step()
+
+
 def add(summary: RunSummary, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
     stats, worker = {"bytes_sent": 500}, Mock()
     worker.metrics.link_bytes = lambda: stats["bytes_sent"]
@@ -29,6 +35,7 @@ def add(summary: RunSummary, period: PlanPeriod, steps: int, step: float, waitin
     summary.count_bytes_of([] if period.is_torch else [worker])
     for _ in range(steps):
         summary.count_step(DDP_BYTES)
+        step_an_optimizer()
     stats["bytes_sent"] += steps * step_bytes
     summary._timer.samples = lambda: [StepSample(1, 1, step, [waiting])]
     summary.update()
@@ -70,8 +77,8 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
     stragglers = [{"rank": 2, "host": "b", "seconds": 0.9, "usual_seconds": 0.4}]
     found = json.loads(file.read_text())["plans"][1]["bottleneck"]
     assert found == {"limit": "straggler", "stragglers": stragglers, **figures}
-    summary.count_optimizer_step()  # One optimizer step for all exchanges means that the script accumulates.
-    assert "computes for 900 ms per exchange" in describe(summary.as_record())[3]
+    with_accumulation = msgspec.structs.replace(summary.as_record(), optimizer_steps=1)
+    assert "computes for 900 ms per micro-batch" in describe(with_accumulation)[3]
 
 
 def test_a_slower_plan_has_lost_time() -> None:
@@ -117,14 +124,14 @@ def test_a_run_that_ends_in_its_first_step_has_no_last_lines() -> None:
     assert describe(summary.as_record()) == []
 
 
-@pytest.mark.parametrize(("passes", "unit"), [(1, "steps"), (2, "exchanges")])
+@pytest.mark.parametrize(("passes", "unit"), [(1, "steps"), (2, "micro-batches")])
 def test_the_passes_of_an_accumulation_are_not_called_steps(passes: int, unit: str) -> None:
     (summary := new_summary()).begin(PlanPeriod("torch's DDP", is_torch=True))
     for _ in range(5):
         for _ in range(passes):
             summary.count_step(DDP_BYTES)
         for _optimizer in range(2):
-            summary.count_optimizer_step()
+            step_an_optimizer()
     assert summary.as_record().optimizer_steps == 5
     assert describe(summary.as_record())[0] == f"{unit} 1 to {5 * passes}: torch's DDP"
 

@@ -19,7 +19,7 @@ from zero_runs import with_deepspeed
 from relaxc.base import patches
 
 OF_WRAPPER = {patches.PLAN, patches.WRAPPER}
-OF_RUN = {*OF_WRAPPER, patches.COMMAND, patches.RUN}
+OF_RUN = {*OF_WRAPPER, patches.COMMAND, patches.RUN, patches.SUMMARY}
 OF_TRAINING = {patches.PLAN_OR_TRAINING, patches.WORKERS}
 OF_NAMED_SPEC = {*OF_TRAINING, patches.ATTACHED, patches.NAMED}
 OF_SHARDS = {patches.FSDP, patches.FSDP_SHARDS, patches.ZERO, patches.ZERO_SHARDS}

@@ -16,7 +16,6 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.autotune.early_build import start_runtime_build
-from relaxc.autotune.summary import note_optimizer_step
 from relaxc.base.log import warn_once
 from relaxc.base.patches import patch
 from relaxc.base.run_environment import MARKER
@@ -47,7 +46,7 @@ def replace_ddp(_torch: object) -> None:
         patch(TorchDDP, f"DistributedDataParallel.{name}", vars(DistributedDataParallel)[name])
     patch(dist.distributed_c10d, "distributed_c10d.rendezvous", _rendezvous)
     skip_search_for_older_objects()
-    register_optimizer_step_post_hook(_after_step)  # A step with a closure may attach the plan.
+    register_optimizer_step_post_hook(_check_effect)  # A step with a closure may attach the plan.
 
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
@@ -65,12 +64,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
 
 
 @never_compiled
-def _after_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-    note_optimizer_step()
-    _check_effect(optimizer)
-
-
-def _check_effect(optimizer: Optimizer) -> None:
+def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     """Warn if a step runs without a plan. `relaxc run` itself warns only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_warned:
         return

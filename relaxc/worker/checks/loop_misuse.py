@@ -273,7 +273,7 @@ class BlockingCalls:
         self._in_a_row = self._in_a_row + 1 if before is not None and before < self._calls else 0
         if self._in_a_row >= CALLS_IN_A_ROW and self._had_nonblocking_step and dist.get_rank(self._workers) == 0:
             warn_once(
-                "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
+                "this loop makes a collective call of torch.distributed in every step, so each step waits for "
                 f"the slowest worker and for the network, which the plan avoids. {_remedy_of_blocking_calls()}"
             )
 

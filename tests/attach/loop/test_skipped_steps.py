@@ -53,8 +53,8 @@ def count_real_steps(rank: int, workers: int, spec: str, passes: int = 1, hosts:
 def test_all_workers_skip_as_many_steps_as_with_ddp_and_the_log_names_the_cause(pool: Pool) -> None:
     (first, log), (second, other_log) = pool.run(count_real_steps, 2, "late_updates")
     assert first == second == 34
-    assert "iteration 2: the gradients of rank 1 weren't finite, so it has used zeros instead" in other_log
-    assert any("2 steps. With DDP they would have got them in iteration 2, in which" in line for line in log)
+    assert "step 3: the gradients of rank 1 weren't finite, so it has used zeros instead" in other_log
+    assert any("2 steps. With DDP they would have got them in step 3, in which" in line for line in log)
 
 
 SKIPPING = [spec for family, spec in FAMILIES.items() if family not in ("asynchronous", "delayed")]
@@ -237,7 +237,7 @@ def test_a_deadlock_with_a_call_of_the_script_names_the_skipped_step(
 ) -> None:
     """Either the skipping rank runs ahead, or it makes the call before its part of a round."""
     messages = pool.run(skip_before_a_call, 2, spec, counts_skips)
-    assert f"rank 1 has skipped the step of iteration 3. Now rank {waiting} waits" in messages[waiting]
+    assert f"rank 1 has skipped step 4. Now rank {waiting} waits" in messages[waiting]
     assert "count a skipped step like any other step" in messages[waiting]
 
 
@@ -259,4 +259,4 @@ def end_after_real_steps(rank: int, _workers: int) -> str:
 
 @pytest.mark.slow
 def test_a_loop_that_a_skip_has_made_longer_names_the_skipped_step(pool: Pool) -> None:
-    assert "rank 1 has skipped the step of iteration 3" in pool.run(end_after_real_steps, 2)[1]
+    assert "rank 1 has skipped step 4" in pool.run(end_after_real_steps, 2)[1]

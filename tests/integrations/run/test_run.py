@@ -330,15 +330,15 @@ dist.barrier()
 
 
 @pytest.mark.slow
-def test_two_wrappers_that_accumulate_have_one_summary_of_their_exchanges() -> None:
+def test_two_wrappers_that_accumulate_have_one_summary_of_their_micro_batches() -> None:
     Path("train.py").write_text(TWO_WRAPPERS)
     options = ["--spec", "compress=8bit", "--report", "report.json"]
     command = [*forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
     output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
-    assert re.findall(r"relaxc: (\w+ 1 to \d+: [^,]*)", output) == [
-        "exchanges 1 to 6: `relax gradients { compress = 8bit }`"
+    assert re.findall(r"relaxc: (\S+ 1 to \d+: [^,]*)", output) == [
+        "micro-batches 1 to 6: `relax gradients { compress = 8bit }`"
     ], output
-    assert "the optimizer has stepped after 3 of these 6 exchanges" in output
+    assert "the optimizer has stepped after 3 of these 6 micro-batches" in output
     assert json.loads(Path("report.json").read_text())["torch_bytes"] == 6 * 4 * (8 + 64) * 64
 
 

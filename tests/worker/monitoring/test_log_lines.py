@@ -87,9 +87,9 @@ def come_late(rank: int, workers: int, spec: str, place: str, expected: str) -> 
         reach("attach")
         relaxed = plan.attach(model, optimizer)
         for iteration in range(3):
-            reach(f"iteration {iteration}")
+            reach(f"step {iteration + 1}")
             loops.step(model, optimizer, rank, iteration)
-        while place == "iteration 2" and not store.check(["logged"]):  # an asynchronous run trains on
+        while place == "step 3" and not store.check(["logged"]):  # an asynchronous run trains on
             loops.step(model, optimizer, rank, 3)
             time.sleep(0.05)
         reach("consensus")
@@ -99,7 +99,7 @@ def come_late(rank: int, workers: int, spec: str, place: str, expected: str) -> 
         relaxed.detach()
 
 
-LATE_RANK = r"rank 2 \(in iteration %d, last active \d+ s ago\)"
+LATE_RANK = r"rank 2 \(in step %d, last active \d+ s ago\)"
 
 
 @pytest.mark.slow
@@ -107,11 +107,11 @@ LATE_RANK = r"rank 2 \(in iteration %d, last active \d+ s ago\)"
     ("spec", "place", "expected"),
     [
         (loops.EXACT, "attach", "attach for rank 2"),
-        (loops.EXACT, "iteration 2", f"an exchange for {LATE_RANK % 2}"),
-        (RING, "consensus", rf"consensus\(\) for {LATE_RANK % 3}"),
-        (ASYNCHRONOUS, "iteration 2", f"an asynchronous exchange for {LATE_RANK % 2}"),
-        (ASYNCHRONOUS, "detach", f"a collective call for {LATE_RANK % 3}"),
-        *one_in(2, [(spec, "iteration 1", f"an exchange for {LATE_RANK % 1}") for spec in (loops.CODED, RING)]),
+        (loops.EXACT, "step 3", f"an exchange for {LATE_RANK % 3}"),
+        (RING, "consensus", rf"consensus\(\) for {LATE_RANK % 4}"),
+        (ASYNCHRONOUS, "step 3", f"an asynchronous exchange for {LATE_RANK % 3}"),
+        (ASYNCHRONOUS, "detach", f"a collective call for {LATE_RANK % 4}"),
+        *one_in(2, [(spec, "step 2", f"an exchange for {LATE_RANK % 2}") for spec in (loops.CODED, RING)]),
     ],
 )
 def test_a_long_wait_is_logged_with_the_awaited_rank(pool, spec: str, place: str, expected: str) -> None:

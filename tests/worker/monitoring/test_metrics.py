@@ -214,7 +214,7 @@ def check_errors(run: Run, values: list[torch.Tensor], errors: list[torch.Tensor
     assert metrics["compression_error"] == pytest.approx(float(norms[:, 0].norm() / norms[:, 1].norm()), rel=1e-3)
     assert metrics["worst_compression_error"] == pytest.approx(float(ratios.max()), rel=1e-3)
     assert all(isinstance(value, int | float) for value in metrics.values())
-    assert f" in {names[ratios.argmax()]})" in log_line(50, run.relaxed._worker.metrics.of_interval("log", None))
+    assert f" in {names[ratios.argmax()]})" in log_line(run.relaxed._worker.metrics.of_interval("log", None))
 
 
 def own_gradients(run: Run) -> Any:
