@@ -224,7 +224,7 @@ def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     likely = "" if plan_of(None, None) else f". This assumes {LIKELY_SPEC}, which autotuning may pick on a slow link"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
-        f"step instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
+        f"iteration instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
         f"{format_bytes(costs.memory_then)} instead of {format_bytes(costs.memory_now)} for its weights, gradients and "
         f"Adam's states, and {format_bytes(count_memory(manifest, costs.parts, hosts).total)} for the plan"
     )

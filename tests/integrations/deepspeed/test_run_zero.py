@@ -282,7 +282,9 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     """The model has 283,623 parameters, for which stage 2 sends 15 bytes and needs 4 + 16 / 4 bytes."""
     found = run("", "train_2_wide")["train_2_wide"]
     assert found["shards"] == 4 and found["log"].count("has no effect") == 1, found["log"]
-    assert re.search(r"sends 0\.1\d MB per step instead of at least 4\.2\d* MB. This assumes four_bits", found["log"])
+    assert re.search(
+        r"sends 0\.1\d MB per iteration instead of at least 4\.2\d* MB. This assumes four_bits", found["log"]
+    )
     assert re.search(r"needs 3\.4\d* MB instead of 2\.2\d* MB", found["log"]), found["log"]
 
 

@@ -96,7 +96,7 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     """The model trains 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
     log = run("--spec four_bits", "plain", "flat_and_wide")["flat_and_wide"]["log"]
     assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
-    assert re.search(r"sends 0\.1\d MB per step instead of at least 1\.6\d* MB", log), log
+    assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB", log), log
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
 
 
@@ -105,7 +105,9 @@ def test_in_automatic_mode_the_advice_has_the_likely_plan_and_the_memory_of_all_
     found = run("", "plain", "flat_with_teacher", "flat")["flat_with_teacher"]
     assert re.search(r"needs 2\.[67]\d* MB instead of 1\.3\d* MB", found["log"]), found["log"]
     assert found["output"].count("has no effect") == 1
-    assert re.search(r"sends 0\.1\d MB per step instead of at least 1\.6\d* MB\. This assumes four_bits", found["log"])
+    assert re.search(
+        r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes four_bits", found["log"]
+    )
     assert "has trained with a plan" in found["output"] and "the spec" not in found["output"], found["output"]
 
 
