@@ -13,7 +13,7 @@ import transformers
 from relaxc.attach.scaler_hooks import MethodWrapper
 from relaxc.errors import ModelError
 
-TESTED_VERSIONS = ("5.24.0",)
+TESTED_VERSIONS = ("5.24.0", "5.27.1")
 METHODS = (
     "_run_epoch", "_clip_grad_norm", "_get_grad_norm", "_get_num_items_in_batch", "_maybe_log_save_evaluate",
     "_load_rng_state", "_save_rng_state", "_save_checkpoint", "_load_optimizer_and_scheduler", "get_batch_samples",
