@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from relaxc.base.log import warn_once
-from relaxc.base.torch_compat.sharded_parameter import local_gradient
+from relaxc.base.torch_compat.sharded_parameter import local_gradient, local_shard
 from relaxc.model.parameters import change_mark
 from relaxc.plan.manifest import Manifest
 from relaxc.worker.attach_results import ConnectedPlan
@@ -29,6 +29,7 @@ class UnusedGradient(NamedTuple):
 
     parameter: torch.Tensor
     gradient: weakref.ref[torch.Tensor]
+    """The local shard of the gradient. With a weak reference to a DTensor, `model.to()` would fail."""
     mark: object
 
 
@@ -55,7 +56,8 @@ class SkipDetector:
         if self.passes_since_step == 2 and self._optimizers and self._has_uncapped_feedback:
             warn_once(UNCAPPED_FEEDBACK)
         gradients = ((p, p.grad) for p in self._awaited if p.grad is not None)
-        self._unused = next((UnusedGradient(p, weakref.ref(g), change_mark(g)) for p, g in gradients), None)
+        unused = (UnusedGradient(p, weakref.ref(local_shard(g)), change_mark(g)) for p, g in gradients)
+        self._unused = next(unused, None)
 
     @property
     def awaits_step(self) -> bool:
@@ -72,7 +74,7 @@ class SkipDetector:
     def has_skipped_late(self) -> bool:
         """At the end of a pass, whether the loop has called zero_grad() between this forward and backward pass."""
         unused = self._unused
-        if unused is None or unused.gradient() is unused.parameter.grad:
+        if unused is None or unused.gradient() is local_gradient(unused.parameter):
             return False
         return self._may_skip()
 

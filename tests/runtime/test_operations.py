@@ -248,7 +248,7 @@ def test_buckets_without_pieces(pool: Pool) -> None:
 def operands(_rank: int, _workers: int) -> dict[str, Any]:
     made, runtime = operations()
     weight = torch.nn.Parameter(torch.arange(6.0).reshape(2, 3))
-    parameter = runtime.GradientSource(weight, weight)
+    parameter = runtime.GradientSource(weight)
     ones = torch.ones(6)
 
     def add(target: str, source: str) -> Any:

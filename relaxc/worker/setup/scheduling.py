@@ -10,10 +10,11 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.model.parameters import ModelParameters
+from relaxc.model.parameters import ModelParameters, shard_of
 from relaxc.model.trace.graph import as_sample
 from relaxc.model.trace.tracer import trace_model
 from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
@@ -179,3 +180,16 @@ def compare_traces(signatures: Sequence[Sequence[Any]]) -> None:
         failures = (f"on rank {rank} {failure}" for rank, (_, failure, _) in enumerate(signatures) if failure)
         reason = next(failures, f"ranks 0 and {other} use the weights in different orders")
         raise TracesDifferError(reason, all(is_provisional for *_, is_provisional in signatures))
+
+
+def shared_weight_warnings(manifest: Manifest, parameters: ModelParameters, replicas: int) -> list[str]:
+    """Warn if a plan changes weights that other ranks may hold too. Their plan's turns and random numbers differ."""
+    ranks, world = replicas * shard_of(parameters)[1], dist.get_world_size()
+    if manifest.only_compresses_gradients or ranks >= world:
+        return []
+    warning = (
+        f"only {ranks} of the {world} ranks train this model together. Other ranks may have a copy of a weight, as "
+        "two stages of a pipeline do with a tied embedding, and this spec can't keep these copies equal. In that case "
+        "untie the weight, or use a spec that only compresses gradients, such as four_bits"
+    )
+    return [warning]
