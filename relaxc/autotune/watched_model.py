@@ -13,8 +13,7 @@ from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing, queue
 
 USES_SIDE_STREAM = (
-    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
-    "If it captures no graph, `--spec four_bits` trains it with a plan"
+    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run"
 )
 
 
@@ -29,6 +28,8 @@ class WatchedModel(AutotunedModel):
         super().__init__(adapter, *arguments)
         self.autotuner: Autotuner | None = None
         """None before the first exchange. So a model that never trains, such as a teacher, gets no autotuner."""
+        self.bypass_reason = ""
+        """Why torch averages gradients although a plan may be running, or an empty string. All ranks must agree."""
         adapter.watcher = self
 
     def begin_exchange(self) -> None:
@@ -52,10 +53,13 @@ class WatchedModel(AutotunedModel):
         if self.autotuner is None:
             note_attached(None)
             self.autotuner = autotuner_for(self)
+        if self.bypass_reason and self.candidate is not None:
+            self.autotuner.stop(self.bypass_reason)
         self.autotuner.after_exchange(self)
         if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
             queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
 
     def _note_stream(self) -> None:
-        if uses_side_stream(self.parameters.device):
-            self.unsupported_reason = USES_SIDE_STREAM
+        if not self.unsupported_reason and uses_side_stream(self.parameters.device):
+            advice = ". If it captures no graph, `--spec four_bits` trains it with a plan"
+            self.unsupported_reason = USES_SIDE_STREAM + (advice if self.suits_named_spec() else "")

@@ -24,6 +24,7 @@ from relaxc.autotune.traffic import find_layout, gradient_bytes
 from relaxc.autotune.watched_model import WatchedModel
 from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
+from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.objects import is_of_replicate
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
@@ -70,15 +71,13 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
     adapter.watcher.observer.follow(worker)
 
 
-def unsupported_ranks_reason(processes: int) -> str:
+def unsupported_ranks_reason(processes: int, suits_named_spec: bool = True) -> str:
     """Return why autotuning can't serve a model that `processes` ranks train together, or an empty string."""
     # Another group could pick another plan, and weights that both groups hold would then drift apart.
-    if processes == dist.get_world_size():
+    if processes == (world := dist.get_world_size()):
         return ""
-    return (
-        f"only {processes} of the {dist.get_world_size()} ranks train this model together, and autotuning needs "
-        "all ranks. `--spec four_bits` trains the model with a plan"
-    )
+    advice = ". `--spec four_bits` trains the model with a plan" if suits_named_spec else ""
+    return f"only {processes} of the {world} ranks train this model together, and autotuning needs all ranks{advice}"
 
 
 def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
@@ -113,19 +112,33 @@ class AutotunedDdpModel:
         self.hook = hook
         self.model: _DdpModel | None = None
         """None if no plan can train the model."""
+        self._script_hook_reason = ""
         if hook is not None:
             # The parameters are checked first: `unsupported_ranks_reason` suggests a spec, which would refuse them too.
             try:
                 parameters = read_parameters(wrapper.module, trained=hook.parameters)
-                reason = ONE_REPLICA if hook.group.size() == 1 else unsupported_ranks_reason(hook.group.size())
-                self.model = None if reason else _DdpModel(wrapper, hook, parameters, arguments)
+                if hook.group.size() == 1:
+                    reason = ONE_REPLICA
+                elif hook.group.size() == dist.get_world_size():
+                    self.model = _DdpModel(wrapper, hook, parameters, arguments)
+                else:  # The advice depends on a communication hook, which the script registers later.
+                    hook.before_exchange = weak_call(self._stay_for_ranks)
             except ModelError as error:
                 reason = error.message
         if reason:
-            period = stay_with_torch(TORCH_DDP, reason)
-            if hook is not None:
-                only_observe(hook, period, hook.parameters, hook.group)
+            self._stay(reason)
         self.relaxed = cast("AttachedPlan", AutotunedPlan(hook, wrapper.process_group.size()))
+
+    def _stay(self, reason: str) -> None:
+        period = stay_with_torch(TORCH_DDP, reason)
+        if self.hook is not None:
+            only_observe(self.hook, period, self.hook.parameters, self.hook.group)
+
+    def _stay_for_ranks(self, wrapper: Any) -> None:
+        assert self.hook is not None
+        if self.hook.watcher is None:
+            ranks_reason = unsupported_ranks_reason(self.hook.group.size(), allows_named_spec(wrapper))
+            self._stay(self._script_hook_reason or ranks_reason)
 
     @property
     def plan(self) -> Plan:
@@ -148,6 +161,8 @@ class AutotunedDdpModel:
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
         if self.model is not None:
             self.model.note_script_hook(state, hook)
+        elif self.hook is not None:
+            self._script_hook_reason = unsupported_hook_reason(hook, state, self.hook.group)
 
 
 def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -165,8 +180,14 @@ class _DdpModel(WatchedModel):
             self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
 
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        self.unsupported_reason = unsupported_hook_reason(hook, state, self.group) or self.unsupported_reason
+        if reason := unsupported_hook_reason(hook, state, self.group):
+            self.unsupported_reason = self.bypass_reason = reason
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
+
+    def begin_exchange(self) -> None:
+        if self.bypass_reason:
+            self.adapter.worker = None
+        super().begin_exchange()
 
     def suits_named_spec(self) -> bool:
         return allows_named_spec(self._wrapper)

@@ -14,6 +14,7 @@ from torch import nn
 from relaxc.base.torch_compat.objects import WRAPPERS, all_parameters
 from relaxc.base.torch_compat.sharded_parameter import (
     Fragment,
+    adopt_replaced_parameters,
     drop_gathered_weights,
     is_sharded,
     shard_position,
@@ -65,14 +66,11 @@ class ModelParameters:
     parameters: tuple[Parameter, ...]
     tensors: tuple[nn.Parameter, ...]
     """The parameters as the model and the optimizers have them: DTensors if they are sharded."""
-    frozen: tuple[tuple[str, nn.Parameter], ...]
+    local: tuple[torch.Tensor, ...]
+    """The tensors in the memory of this rank: whole parameters, or aliases of the local shards of sharded ones."""
+    frozen: tuple[tuple[str, nn.Parameter], ...] = ()
     worker_ranks: frozenset[int] = frozenset()
     """The ranks of the plan's group. The mesh of a sharded model may include them, as the mesh of HSDP does."""
-
-    @property
-    def local(self) -> tuple[torch.Tensor, ...]:
-        """The tensors in the memory of this rank: whole parameters, or the local shards of sharded ones."""
-        return tuple(map(local_shard, self.tensors))
 
     @property
     def device(self) -> torch.device:
@@ -120,7 +118,7 @@ def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | 
     """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
     sharded = (*sharded_parameters(model), *(p for p in all_parameters(model) if _unsharded_shape(p) is not None))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if sharded else ()
-    return gather_over_replica(value, ModelParameters((), sharded, (), frozenset(ranks)))
+    return gather_over_replica(value, ModelParameters((), sharded, (), worker_ranks=frozenset(ranks)))
 
 
 def shard_of(parameters: ModelParameters) -> tuple[int, int]:
@@ -154,6 +152,7 @@ def read_trained(
 ) -> ModelParameters:
     """Like `read_parameters`, for a model that the workers of `group` train."""
     drop_gathered_weights(model)  # else an evaluation before attach hides the sharded parameters
+    adopt_replaced_parameters(model)
     is_split = any(map(is_sharded, all_parameters(model)))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if is_split else ()
     return replace(read_parameters(model, trace=trace, trained=trained), worker_ranks=frozenset(ranks))
@@ -201,7 +200,8 @@ def read_tensors(tensors: Mapping[str, Any], roles: Mapping[str, Any]) -> ModelP
 def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str, Any]) -> ModelParameters:
     """Describe tensors, which need not belong to a model. Both arguments are by name."""
     parameters = tuple(_describe(index, name, t, roles[name]) for index, (name, t) in enumerate(trained.items()))
-    return ModelParameters(parameters, tuple(trained.values()), ())
+    local = tuple(local_shard(tensor).detach() if is_sharded(tensor) else tensor for tensor in trained.values())
+    return ModelParameters(parameters, tuple(trained.values()), local)
 
 
 def _describe(index: int, name: str, tensor: torch.Tensor, roles: tuple[str, ...]) -> Parameter:

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from relaxc.base.torch_compat.objects import all_parameters, own_modules, own_parameters, persistent_buffer_names
-from relaxc.base.torch_compat.sharded_parameter import is_sharded
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, is_sharded
 from relaxc.errors import ModelError
 from relaxc.model.remedies import begin_again
 
@@ -19,8 +19,8 @@ Place = tuple[dict[str, Any], str, object, str]
 def refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
     """Raises ModelError if a parameter or module was replaced or sharded after attach.
 
-    Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
-    the original parameters.
+    Temporary replacements by torch.func.functional_call are allowed, because their gradients still reach the original
+    parameters.
     """
     for members, name, original, path in places:
         current = members.get(name)
@@ -34,9 +34,8 @@ def refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
                 "the model was sharded after training began, so its gradients are not exchanged",
                 "call fully_shard first, then create the optimizer, then begin to train",
             )
-        if _mesh_dimensions(original) == 0:
-            message = f"{path} was replaced after training began, so its gradients are not exchanged"
-            raise ModelError("RX0413", message, begin_again(model))
+        message = f"{path} was replaced after training began, so its gradients are not exchanged"
+        raise ModelError("RX0413", message, begin_again(model))
 
 
 def _mesh_dimensions(value: Any) -> int:
@@ -45,12 +44,15 @@ def _mesh_dimensions(value: Any) -> int:
 
 
 def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
-    """Yield the place of each trained parameter, and of each module that contains a trained parameter."""
-    ids = {id(p) for p in trained}
+    """Yield the place of each trained parameter, and of each module that contains a trained parameter.
+
+    FSDP replaces its parameters by gathered ones in each pass, so they are left to relaxc/attach/fsdp_groups.py.
+    """
+    ids, of_fsdp = {id(p) for p in trained}, fsdp_groups(model)
     for prefix, module in model.named_modules():
         path = f"{prefix}." if prefix else ""
         for name, parameter in own_parameters(module).items():
-            if id(parameter) in ids:
+            if id(parameter) in ids and id(parameter) not in of_fsdp:
                 yield own_parameters(module), name, parameter, f"parameter {path}{name}"
         for name, child in own_modules(module).items():
             if child is not None and any(id(p) in ids for p in all_parameters(child)):

@@ -61,6 +61,8 @@ class Training:
         for _ in range(steps):
             self.optimizer.zero_grad()
             loops.loss(self.model, self._batches[self.steps % len(self._batches)]).backward()
+            if getattr(self.model, "is_finalized_by_hand", False):
+                self.model.finalize_backward()
             self.optimizer.step()
             self.steps += 1
 
@@ -96,6 +98,13 @@ def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.
         patch_fully_shard(_fully_shard)
     mesh = init_device_mesh("cuda", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
     return fully_shard(module.to(device), mesh=mesh)
+
+
+def finalized_fsdp(module: nn.Module, device: torch.device) -> nn.Module:
+    model = fsdp(module, device)
+    model.set_manual_backward_finalization(True)
+    model.is_finalized_by_hand = True
+    return model
 
 
 # --- before a switch
@@ -150,10 +159,10 @@ def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSamp
 
 @gpu.only_mock_gpu
 @pytest.mark.mock_nccl
-@pytest.mark.parametrize("wrap", [ddp, fsdp])
+@pytest.mark.parametrize("wrap", [ddp, fsdp, finalized_fsdp])
 def test_the_events_give_the_step_and_the_wait_of_the_gpu(pool: Pool, wrap: Callable) -> None:
     samples = merge_samples(pool.run(time_torchs_steps, 2, wrap))
-    if wrap is fsdp:
+    if wrap is not ddp:
         pool.close()
     expected = pytest.approx((COMPUTING + EXCHANGE, EXCHANGE), rel=1e-3)
     assert [(sample.seconds, sum(sample.waits)) for sample in samples] == [expected] * 3

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from relaxc.base.torch_compat.objects import never_compiled
 
 NO_PASS = -1
 
@@ -25,6 +29,28 @@ def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
         return None if alive is None else alive(*arguments)
 
     return call
+
+
+def run_within(owner: Any, method: str, context: Callable[[], AbstractContextManager[Any] | None]) -> RemovableHandle:
+    """Run each call of one object's method within the result of `context`. An earlier context encloses a later one."""
+    if not isinstance(hooked := getattr(owner, method), _HookedMethod):
+        setattr(owner, method, hooked := _HookedMethod(hooked))
+    handle = RemovableHandle(hooked.contexts)
+    hooked.contexts[handle.id] = context
+    return handle
+
+
+class _HookedMethod:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+        self.contexts: OrderedDict[int, Callable[[], Any]] = OrderedDict()
+
+    @never_compiled
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            for context in filter(None, [make() for make in self.contexts.values()]):
+                stack.enter_context(context)
+            return self._method(*args, **kwargs)
 
 
 def current_pass() -> int:

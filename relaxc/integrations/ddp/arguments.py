@@ -39,7 +39,6 @@ def unsupported_arguments_error(ddp_args: Mapping[str, Any]) -> ModelError | Non
         "mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits",
         "delay_all_reduce_named_params": "leave it out",
         "skip_all_reduce_unused_params": "leave it out",
-        "require_manual_backward_finalization": "leave it out",
     }
     name = next((name for name in remedies if ddp_args.get(name)), None)
     return None if name is None else ModelError("RX0457", f"no plan can serve DDP's argument {name}", remedies[name])

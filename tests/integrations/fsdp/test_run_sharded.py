@@ -252,6 +252,25 @@ def test_files_of_another_number_of_shards_are_refused(tmp_path: Path, monkeypat
     assert "RX0496: the loaded tensor" in run("--shards 2", "plain", "load_by_rank")["load_by_rank"]["error"]
 
 
+# --- a pipeline of 2 stages in each of 2 emulated hosts
+
+
+def pipeline(options: str | None) -> dict[str, Any]:
+    return run(options, "plain", "pipeline", network="1Gbps")["pipeline"]
+
+
+def test_a_pipeline_has_the_bits_of_torch_with_allreduce() -> None:
+    found = pipeline("--spec allreduce")
+    assert found["exchanges"] == 12 and found["bits"] == pipeline(None)["bits"], found["log"]
+
+
+def test_a_pipeline_sends_few_bytes_with_the_spec_that_automatic_mode_advises() -> None:
+    automatic, found, of_torch = pipeline(""), pipeline("--spec four_bits"), pipeline(None)
+    assert automatic["bits"] == of_torch["bits"] and "`--spec four_bits` trains" in automatic["log"], automatic["log"]
+    print(f"{found['sent'] / of_torch['sent']:.1%} of {of_torch['sent']} bytes")
+    assert found["sent"] < 0.15 * of_torch["sent"] and found["bits"][:2] == found["bits"][2:]
+
+
 # --- code bases, on 2 emulated hosts with 2 processes each
 
 FIRST_CASES = {"libraries": "trainer", "titan": "trained"}
@@ -263,7 +282,9 @@ def code_base(script: str, spec: str | None) -> dict[str, Any]:
     if script == "titan" and find_spec("torchtitan") is None:
         pytest.skip("torchtitan is not installed")
     cases = [FIRST_CASES[script], *(["resumed"] if spec else [])]
-    cases += ["accelerate", "lightning"] if script == "libraries" and spec in (None, "allreduce") else []
+    if script == "libraries" and spec in (None, "allreduce"):
+        cases += ["accelerate", "lightning", "distributed_config", "flat_pretrained"]
+        cases += [] if spec else ["attached_pretrained"]
     return run(spec and f"--spec {spec} --shards host", script, *cases, network="1Gbps")
 
 
@@ -273,6 +294,8 @@ def code_base(script: str, spec: str | None) -> dict[str, Any]:
         ("libraries", "trainer", 16),
         ("libraries", "accelerate", 3),
         ("libraries", "lightning", 3),
+        ("libraries", "distributed_config", 3),
+        ("libraries", "flat_pretrained", 3),
         ("titan", "trained", 16),
     ],
 )
@@ -280,6 +303,12 @@ def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str,
     found = code_base(script, "allreduce")[case]
     assert found["exchanges"] == steps and found["bits"] == code_base(script, None)[case]["bits"], found["log"]
     assert FROM_FX in found["log"], found["log"]
+
+
+def test_a_plan_attaches_to_a_model_that_transformers_has_sharded_while_loading() -> None:
+    found = code_base("libraries", None)
+    assert found["attached_pretrained"]["bits"] == found["flat_pretrained"]["bits"]
+    assert found["attached_pretrained"]["exchanges"] == 3 and found["attached_pretrained"]["bytes"] > 0
 
 
 @pytest.mark.parametrize(("spec", "fraction"), [("allreduce", 1.02), ("four_bits", 0.16), ("late_updates", 0.05)])

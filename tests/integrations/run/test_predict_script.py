@@ -144,6 +144,12 @@ def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains()
 
 
 @pytest.mark.slow
+def test_parameters_that_a_loader_has_replaced_count_as_sharded() -> None:
+    output = with_two_processes("fsdp replaced")
+    assert "10,000 trained parameters" in output and commands_of(output)[0] == "--shards host"
+
+
+@pytest.mark.slow
 def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None:
     output = with_two_processes("mesh_dims")
     assert "data_parallel_replicate_degree" in output and "--shards" not in output

@@ -76,6 +76,9 @@ def make_model():
         policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if "in_16_bits" in HABITS else None)
         fully_shard(model.head, mp_policy=policy)
         fully_shard(model, mp_policy=policy)
+        if "replaced" in HABITS:  # as `from_pretrained` does with a DistributedConfig
+            for module in (model.embed, model.head):
+                module.weight = nn.Parameter(module.weight.detach().clone())
     elif "inner_fsdp" in HABITS:
         from torch.distributed.fsdp import fully_shard
 

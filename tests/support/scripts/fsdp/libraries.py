@@ -17,6 +17,7 @@ from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
+from transformers.distributed import DistributedConfig
 
 STEPS, SAVED = 16, 12
 DATA = [{"input_ids": row, "labels": row} for row in (torch.arange(8) + torch.arange(256)[:, None] * 7) % 64]
@@ -63,6 +64,52 @@ def with_trainer(checkpoint=None):
     trainer.train(resume_from_checkpoint=checkpoint)
     losses = [record["loss"] for record in trainer.state.log_history if "loss" in record]
     return {**report(trainer.model), "losses": losses, "sent": link.sent}
+
+
+def pretrained(**sizes):
+    """Return a model that transformers has sharded while loading it. It replaces each parameter after `fully_shard`."""
+    llama().save_pretrained(folder := "pretrained")
+    dist.barrier()
+    return LlamaForCausalLM.from_pretrained(folder, distributed_config=DistributedConfig(**sizes))
+
+
+def with_distributed_config():
+    AcceleratorState._reset_state(reset_partial_state=True)
+    arguments = TrainingArguments(
+        "distributed", max_steps=3, per_device_train_batch_size=2, use_cpu=True, ddp_backend="gloo", report_to=[],
+        disable_tqdm=True, save_strategy="no", save_only_model=True,
+    )  # fmt: skip
+    trainer = Trainer(pretrained(fsdp_size=2, dp_replicate_size=2), arguments, train_dataset=DATA)
+    trainer.train()
+    return report(trainer.model)
+
+
+def with_own_loop(model, attach=lambda optimizer: None):
+    attach(optimizer := torch.optim.AdamW(model.train().parameters(), 3e-4))
+    for step in range(3):
+        model(**torch.utils.data.default_collate([DATA[4 * step + dist.get_rank()]])).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return report(model)
+
+
+def flat_pretrained():
+    sizes = {"fsdp_size": 4} if "RELAXC_RUN_SHARDS" in os.environ else {"fsdp_size": 2, "dp_replicate_size": 2}
+    return with_own_loop(pretrained(**sizes))
+
+
+def attached_pretrained():
+    """Only this case knows of relaxc. It runs without `relaxc run`."""
+    import relaxc
+
+    model = pretrained(fsdp_size=2, dp_replicate_size=2)
+    replicas = model.lm_head.weight.device_mesh.get_group(0)
+
+    def attach(optimizer):
+        model.relaxed = relaxc.compile("allreduce").attach(model, optimizer, group=replicas)
+
+    found = with_own_loop(model, attach)
+    return found | {"bytes": model.relaxed.stats()["bytes_sent"]}
 
 
 def with_accelerate():
@@ -120,6 +167,9 @@ CASES = {
     "resumed": lambda: with_trainer(f"trainer/checkpoint-{SAVED}"),
     "accelerate": with_accelerate,
     "lightning": with_lightning,
+    "distributed_config": with_distributed_config,
+    "flat_pretrained": flat_pretrained,
+    "attached_pretrained": attached_pretrained,
 }
 dist.init_process_group("gloo")
 for name in sys.argv[1:]:

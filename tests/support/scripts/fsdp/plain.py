@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import sys
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -23,6 +24,7 @@ from torch.distributed.fsdp import (
     fully_shard,
     register_fsdp_forward_method,
 )
+from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor import DTensor, Shard, distribute_module, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -307,6 +309,33 @@ def penalized(order):
     return train(model, passes, optimizer=torch.optim.SGD(sharded, lr=0.1))
 
 
+def link_bytes():
+    dist.barrier()
+    rows = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
+    return sum(int(row[9]) for row in rows if row[0] != "lo")
+
+
+def pipeline():
+    """Train 2 stages in each replica. Also return the bytes that leave this host in the last 10 steps."""
+    mesh = init_device_mesh("cpu", (2, 1, 2), mesh_dim_names=("replicate", "shard", "stage"))
+    replica, index = divmod(RANK, 2)
+    torch.manual_seed(index)
+    model = nn.Sequential(nn.Linear(6, 700), nn.Tanh(), nn.Linear(700, 700), nn.Tanh(), nn.Linear(700, 6))
+    fully_shard(model[2], mesh=mesh["replicate", "shard"])
+    fully_shard(model, mesh=mesh["replicate", "shard"])
+    stage = PipelineStage(model, index, 2, torch.device("cpu"), group=mesh.get_group("stage"))
+    schedule, optimizer = Schedule1F1B(stage, 2, nn.functional.mse_loss), torch.optim.AdamW(model.parameters())
+
+    def passes(_model, step):
+        x = batch(step, replica)
+        schedule.step(target=x.sin()) if index else schedule.step(x)
+
+    train(model, passes, range(2), optimizer)
+    before = link_bytes()
+    train(model, passes, range(2, 12), optimizer)
+    return {"sent": link_bytes() - before, **report(model), "weights": []}
+
+
 # --- scripts that believe that their shards span all ranks
 
 
@@ -423,6 +452,7 @@ CASES = {
     "until_switch": lambda: until_switch(make(before=freeze_root, width=512)),
     "flat_until_switch": lambda: until_switch(make(None, width=512)),
     "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
+    "pipeline": pipeline,
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
