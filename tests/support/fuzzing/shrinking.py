@@ -5,18 +5,21 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
 from fuzzing.case import Case, Loop
 
+T = TypeVar("T")
 
-def shrink(case: Case, fails: Callable[[Case], bool], seconds: float) -> Case:
-    """Search for about `seconds`, and return the smallest case that still `fails`."""
+
+def shrink(case: T, smaller: Callable[[T], list[T]], fails: Callable[[T], bool], seconds: float) -> T:
+    """Search among the `smaller` cases for about `seconds`, and return the smallest case that still `fails`."""
     end, previous = time.monotonic() + seconds, None
     while case != previous:
         previous, position = case, 0
-        while position < len(candidates := smaller_cases(case)) and time.monotonic() < end:
+        while position < len(candidates := smaller(case)) and time.monotonic() < end:
             if fails(candidates[position]):
                 case = candidates[position]
             else:

@@ -1,0 +1,168 @@
+"""Scripts that once trained wrongly or crashed, and a few random ones, train as they do with plain torch."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import fuzz
+import gpu
+import pytest
+from cases import pairs, short_or_full, some_of
+from fuzzing.stages import Fault, Refusal, verdict_of
+from random_scripts.comparison import Comparison
+from random_scripts.generator import NEW_OPTIMIZER, STEP, first_lines, random_script
+from random_scripts.interface import installed_names
+from random_scripts.script import Script
+
+TRAIN = ("backward(model)", STEP)
+MANUAL = "model.set_manual_backward_finalization(True)"
+with_finalization = pytest.mark.skipif(
+    "FSDPModule.finalize_backward" not in installed_names(), reason="this version of torch has no finalize_backward()"
+)
+
+
+def script_of(*lines: str, setup: tuple[str, ...] = (), kind: str = "hsdp") -> Script:
+    """Return a script with `lines` between ordinary steps."""
+    layout = (2,) if kind == "ddp" else (2, short_or_full(1, 2))
+    return Script(kind, layout, (*first_lines(kind, layout, [], list(setup)), *TRAIN, *TRAIN, *lines, *TRAIN, *TRAIN))
+
+
+SERVED = {
+    "assigned": (f"reload(model, assign=True); {NEW_OPTIMIZER}",),
+    "assigned_in_a_step": ("backward(model)", f"reload(model, assign=True); {NEW_OPTIMIZER}"),
+    "unfrozen": ("model.norm.requires_grad_(False)", f"reload(model, assign=True); {NEW_OPTIMIZER}", *TRAIN, *TRAIN,
+                 f"model.norm.requires_grad_(True); {NEW_OPTIMIZER}"),
+    "moved": ("model.cpu()", "(penalty(model) + loss(model)).backward()", "model.cpu()", STEP),
+    "moved_while_frozen": ("model.norm.requires_grad_(False)", "model.cpu()"),
+    "converted_and_back": ("model.double()", "model.float()"),
+    "emptied": ("reload(model, lambda net: net.to_empty(device=device))",),
+    "emptied_on_meta": ("reload(model, lambda net: net.to_empty(device='meta').to_empty(device=device))",),
+    "reduced_twice": ("backward(model, repeats=2)", STEP),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("case", "kind"), pairs(SERVED, ("hsdp", "shards")))
+def test_a_plan_goes_on_in_both_modes(comparison: Comparison, case: str, kind: str) -> None:
+    script = script_of(*SERVED[case], kind=kind)
+    expected = comparison.with_torch(script)
+    for switches in (None, (1,)):
+        assert comparison.compare(replace(script, switches=switches), expected)[0].exchanges >= 2
+
+
+@pytest.mark.parametrize("switches", [(1,), (3,), (1, 3), (1, 4), (4,)])
+def test_a_switch_between_two_micro_batches_loses_neither(comparison: Comparison, switches: tuple[int, ...]) -> None:
+    without = "model.hidden.set_requires_all_reduce({})".format
+    script = script_of(without(False), "backward(model)", "backward(model)", without(True))
+    comparison.compare(replace(script, switches=switches))
+
+
+def test_a_model_with_replaced_parameters_gets_a_plan(comparison: Comparison) -> None:
+    script = script_of(setup=("replace_parameters(model)",))
+    assert [comparison.compare(replace(script, switches=each))[0].exchanges for each in (None, (1,))] == [4, 3]
+
+
+def test_fsdp_averages_replaced_parameters_until_the_next_forward_pass(comparison: Comparison) -> None:
+    """The script calls the layers itself, so the autotuner sees no forward pass of the model."""
+    layers = "model.head(model.hidden(model.embed(batch()))).square().mean().backward()"
+    script = script_of(f"reload(model, assign=True); {NEW_OPTIMIZER}", layers, STEP)
+    comparison.compare(replace(script, switches=(1,)))
+
+
+REFUSED = {
+    "assigned": ("RX0413", "reload(model, assign=True); optimizer.param_groups[0]['params'] = list(model.parameters())"),
+    "hook": ("RX0499", "model.head.bias.register_post_accumulate_grad_hook(lambda weight: clamp(weight.grad))"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_named_spec_refuses_what_automatic_mode_leaves_to_torch(comparison: Comparison, case: str) -> None:
+    code, line = REFUSED[case]
+    comparison.compare(replace(script := script_of(line), switches=(1,)))
+    with pytest.raises(Refusal, match=code):
+        comparison.compare(script)
+
+
+@with_finalization  # FSDP follows grad_dtype since the same version.
+def test_grad_dtype_stays_with_torch(comparison: Comparison) -> None:
+    script = script_of(setup=("net.head.weight.grad_dtype = torch.float64",))
+    (line,) = comparison.compare(replace(script, switches=(1,)))[0].log
+    assert line.startswith("the run stays with torch's FSDP2, since the script has set grad_dtype")
+    with pytest.raises(Refusal, match="RX0499"):
+        comparison.compare(script)
+
+
+OFFLOAD = (
+    "from torch.multiprocessing.reductions import StorageWeakRef; import gc",
+    "old = [StorageWeakRef(weight.to_local().untyped_storage()) for weight in model.parameters()]",
+    "model.double(); gc.collect()",
+    "assert all(storage.expired() for storage in old)",
+    "model.float()",
+)
+
+
+@pytest.mark.parametrize(
+    "spec", some_of([*(each for each in gpu.FAMILIES.values() if each != "swarm"), "two_bits", "late_updates"], "late_updates")
+)  # fmt: skip
+def test_a_conversion_frees_the_old_shards_and_changes_no_bit(comparison: Comparison, spec: str) -> None:
+    steps = 8 * TRAIN
+    converted, unchanged = (
+        comparison.compare(replace(script_of(*lines, "backward(model)", *lines[-3::2], STEP, *steps), spec=spec))
+        for lines in (OFFLOAD, ())
+    )
+    assert [each.weights.tolist() for each in converted] == [each.weights.tolist() for each in unchanged]
+
+
+def test_a_conversion_frees_the_old_shards_in_automatic_mode(comparison: Comparison) -> None:
+    assert comparison.compare(replace(script_of(*OFFLOAD), spec="two_bits", switches=(1,)))[0].exchanges == 3
+
+
+FINALIZED = {
+    "each_step": 3 * ("backward(model)", "model.finalize_backward()", STEP),
+    "exception": ("backward(model)", "model.reset_iter_state()", "backward(model)", "model.finalize_backward()", STEP),
+    "omitted": ("backward(model)", STEP, "model.finalize_backward()"),
+}
+
+
+@with_finalization
+@pytest.mark.parametrize(("case", "switches"), pairs(FINALIZED, [((2,),), ((3, 4),), (None,)], each=3))
+def test_manual_finalization(comparison: Comparison, case: str, switches: tuple[int, ...] | None) -> None:
+    """After an exception between a pass and `finalize_backward()`, a script calls `reset_iter_state()` and goes on."""
+    script = script_of(MANUAL, *FINALIZED[case], MANUAL.replace("True", "False"))
+    found = comparison.compare(replace(script, switches=switches))[0]
+    assert case != "each_step" or switches or found.exchanges == 7, "a step has one exchange"
+
+
+def test_the_log_advises_no_spec_that_would_refuse_a_hook(comparison: Comparison) -> None:
+    hook = "model.register_comm_hook(model.process_group, clamping_hook)"
+    lines = first_lines("ddp", (4,), ["process_group=dist.new_subgroups(2)[0]"], [hook])
+    (line,) = comparison.compare(Script("ddp", (4,), (*lines, *TRAIN), switches=(1,)))[0].log
+    assert "clamping_hook" in line and "--spec" not in line
+
+
+@pytest.mark.parametrize("seed", range(short_or_full(10, 40)))
+def test_a_random_script(comparison: Comparison, seed: int) -> None:
+    verdict = verdict_of(comparison.check, script := random_script(seed))
+    assert not verdict.is_fault, f"{verdict.kind}\n{verdict.details}\n{script}"
+
+
+@pytest.mark.slow
+def test_a_fault_is_printed_as_a_short_script_with_its_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail_for_a_load(_comparison: Comparison, script: Script) -> None:
+        if "reload(model)" in script.lines:
+            raise Fault("a load", "")
+
+    monkeypatch.setattr(Comparison, "check", fail_for_a_load)
+    monkeypatch.chdir(fuzz.ROOT)
+    arguments = "--stage scripts --seed 0 --count 20 --max-faults 1"
+    for _ in range(2):
+        monkeypatch.setattr(sys, "argv", ["fuzz.py", *arguments.split(), "--output", str(tmp_path)])
+        assert fuzz.run(fuzz.parse_arguments()) == 1
+        ((text, arguments),) = re.findall(
+            r'(# {.*)repeat it with: make \S+ ARGS="(.*)"', capsys.readouterr().out, re.DOTALL
+        )
+        assert Script.parse(text).lines == ("reload(model)", *TRAIN)

@@ -1,0 +1,77 @@
+"""Compares a script under `relaxc run` with the same script under plain torch."""
+
+from __future__ import annotations
+
+import numpy as np
+from fuzzing.stages import Fault, Refusal
+from pool import Pool, WorkerError
+
+from random_scripts.running import patch_torch, with_relaxc, with_torch
+from random_scripts.script import COMPRESSED, EXACT, Outcome, Script
+
+TOLERANCE = 1e-6
+MOST_RANKS = 4
+DROPPED_LINES = 8
+"""A random line may be a mistake for torch too. The comparison drops this many lines that make torch raise an error."""
+
+
+class Comparison:
+    """Has two pools, since the patches of `relaxc run` last as long as their process."""
+
+    def __init__(self, device: str = "cpu") -> None:
+        self._device, self._plain, self._patched = device, Pool(), Pool()
+        self.with_plan = 0
+        """The number of scripts that have passed `check`, and have trained with a plan."""
+
+    def with_torch(self, script: Script) -> list[Outcome]:
+        return self._run(self._plain, with_torch, script)
+
+    def with_relaxc(self, script: Script) -> list[Outcome]:
+        if not self._patched._workers:
+            self._patched.run(patch_torch, MOST_RANKS)
+        return self._run(self._patched, with_relaxc, script)
+
+    def _run(self, pool: Pool, function: object, script: Script) -> list[Outcome]:
+        outcomes = pool.run(function, script.ranks, script, self._device)
+        if any(outcome.error for outcome in outcomes):
+            pool.close()  # An exception within FSDP may have left anything behind.
+        return outcomes
+
+    def check(self, script: Script) -> None:
+        """Raise Fault if relaxc changes what the script does, and Refusal if a named spec raises an error code."""
+        for _ in range(DROPPED_LINES):
+            try:
+                expected = self.with_torch(script)
+            except WorkerError as error:
+                raise Refusal(f"torch crashes: {error}") from None
+            if not (failed := [outcome.line for outcome in expected if outcome.error]):
+                self.with_plan += self.compare(script, expected)[0].exchanges > 0
+                return
+            script = script.without(min(failed))
+        raise Refusal("torch raises too many errors")
+
+    def compare(self, script: Script, expected: list[Outcome] | None = None) -> list[Outcome]:
+        """Like `check`, for a script that torch must accept. Return the outcomes with relaxc."""
+        expected = expected or self.with_torch(script)
+        assert not expected[0].error, expected[0].error
+        found = self.with_relaxc(script)
+        if failed := sorted((each for each in found if each.error), key=lambda each: (each.line, not each.code)):
+            if script.switches is None and failed[0].code:
+                raise Refusal(failed[0].error.strip().rpartition("Error: ")[2])
+            raise Fault(f"relaxc raises {failed[0].code or 'an error without a code'}", failed[0].error)
+        distance = max(np.abs(a.weights - b.weights).max() for a, b in zip(found, expected, strict=True))
+        if script.spec == EXACT and not distance <= TOLERANCE:
+            raise Fault("the weights differ from torch's", f"by {distance:.2g}\n" + "\n".join(found[0].log))
+        if script.spec == COMPRESSED and are_equal(expected) and not are_equal(found):
+            raise Fault("the replicas differ", "\n".join(found[0].log))
+        if script.switches is None and not found[0].exchanges:
+            raise Fault("the spec has no effect", "\n".join(found[0].log))
+        return found
+
+    def close(self) -> None:
+        self._plain.close()
+        self._patched.close()
+
+
+def are_equal(outcomes: list[Outcome]) -> bool:
+    return all(np.array_equal(outcome.weights, outcomes[0].weights) for outcome in outcomes)

@@ -1,0 +1,80 @@
+"""Makes a random script from the rows of interface.py, and from the habits of training loops."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import replace
+
+from random_scripts.interface import ARGUMENT, CALL, DDP, FSDP, PASSES, PLAN, SETUP, Row, installed_names
+from random_scripts.script import COMPRESSED, EXACT, Script
+
+NAMED_SPECS = (EXACT, EXACT, EXACT, COMPRESSED, "late_updates")
+LAYOUTS = {"ddp": ((2,), (3,), (4,)), "hsdp": ((2, 1), (2, 1), (3, 1), (2, 2)), "shards": ((2, 1), (2, 2))}
+"""The numbers of replicas and shards. A script of the kind `shards` has a flat mesh, which `--shards` splits."""
+NEW_OPTIMIZER, STEP = "optimizer = sgd(model)", "step(model, optimizer)"
+HABITS = (
+    Row(CALL, "evaluate(model)"),
+    Row(CALL, NEW_OPTIMIZER),
+    Row(CALL, "optimizer.load_state_dict(optimizer.state_dict())"),
+    Row(CALL, "reload(model)"),
+    Row(CALL, "resharded(model).LAYER.requires_grad_(False)"),
+    Row(CALL, "resharded(model).requires_grad_(True)"),
+    Row(CALL, f"resharded(model).requires_grad_(True); {NEW_OPTIMIZER}"),
+    Row(CALL, "model.cpu().to(device)"),
+    Row(SETUP, "net.LAYER.requires_grad_(False)"),
+    Row(PASSES, "backward(model)\nbackward(model)"),
+    Row(PASSES, "backward(model)\nnn.utils.clip_grad_norm_(resharded(model).parameters(), 0.5)"),
+    Row(PASSES, "backward(model)\noptimizer.zero_grad(set_to_none=False)\nbackward(model)"),
+    Row(PASSES, "(penalty(model) + loss(model)).backward()"),
+)
+HABITS_OF_FSDP = (
+    Row(CALL, f"reload(model, assign=True); {NEW_OPTIMIZER}"),
+    Row(CALL, "reload(model, lambda net: net.to_empty(device=device)); optimizer.zero_grad()"),
+    Row(CALL, "model.double().float()"),
+    Row(CALL, "resharded(model).head.bias.register_post_accumulate_grad_hook(lambda p: clamp(p.grad))", automatic=""),
+    Row(SETUP, "replace_parameters(model)"),
+    Row(PASSES, "(loss(model) + loss(model)).backward()"),
+    Row(PASSES, "backward(model, repeats=2)"),
+    Row(PASSES, "chunked(model)"),
+)
+
+
+def first_lines(kind: str, layout: tuple[int, ...], arguments: list[str], setup: list[str]) -> list[str]:
+    """Return the lines that create the model and its optimizer. Lines of `setup` about `net` precede the wrapping."""
+    mesh = f"mesh = mesh_of({math.prod(layout) if kind == 'shards' else ', '.join(map(str, layout))})"
+    call = "DistributedDataParallel(net" if kind == "ddp" else "sharded(net, mesh"
+    early = [line for line in setup if line.startswith("net.")]
+    late = [line for line in setup if line not in early]
+    return [mesh, "net = Net()", *early, f"model = {', '.join([call, *arguments])})", *late, NEW_OPTIMIZER]
+
+
+def random_script(seed: int) -> Script:
+    draw = random.Random(seed)
+    kind = draw.choice(("ddp", "hsdp", "hsdp", "shards"))
+    layout = draw.choice(LAYOUTS[kind])
+    rows = [row for name, row in (DDP if kind == "ddp" else FSDP).items() if name in installed_names()]
+    rows += 2 * (HABITS if kind == "ddp" else HABITS + HABITS_OF_FSDP)
+    if kind == "shards":  # The call has no effect on a flat mesh. The guide allows it only for plain accumulation.
+        rows = [r._replace(code=r.code.replace("\n", "; ")) if "requires_all_reduce" in r.code else r for r in rows]
+    if draw.random() < 0.7:  # Most scripts must reach a plan.
+        rows = [row for row in rows if row.automatic == PLAN]
+    elif kind != "ddp":
+        rows.append(Row(SETUP, "net.head.weight.grad_dtype = net.head.bias.grad_dtype = torch.float64"))
+
+    def some(place: str, counts: tuple[int, ...]) -> list[str]:
+        units = draw.choice(("model", "model", "model.hidden", "model.head")), draw.choice(("embed", "hidden", "norm"))
+        chosen = draw.choices([row.code for row in rows if row.place == place], k=draw.choice(counts))
+        return [code.replace("UNIT", units[0]).replace("LAYER", units[1]) for code in chosen]
+
+    arguments = {code.split("=")[0]: code for code in some(ARGUMENT, (0, 1, 2))}
+    lines = first_lines(kind, layout, list(arguments.values()), some(SETUP, (0, 1, 2)))
+    for _ in range(draw.randint(2, 5)):
+        for line in [*"".join(some(PASSES, (0, 1, 1)) or "backward(model)").splitlines(), STEP]:
+            lines += [*some(CALL, (0, 0, 0, 1, 1)), line]
+    lines += ["backward(model)", STEP]
+    script = Script(kind, layout, tuple(lines), draw.choice(NAMED_SPECS), has_hosts=draw.random() < 0.5)
+    if draw.random() < 0.35:
+        return script
+    switches = sorted({draw.randint(1, 3), *draw.sample(range(2, 10), draw.randint(0, 3))})
+    return replace(script, spec=draw.choice((EXACT, EXACT, COMPRESSED)), switches=tuple(switches))
