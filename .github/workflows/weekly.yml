@@ -25,4 +25,21 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --all
       - if: ${{ !cancelled() }}
-        run: make --keep-going fuzz fuzz-gpu ARGS="--seconds 1200"
+        run: make --keep-going fuzz fuzz-gpu fuzz-newest-torch ARGS="--seconds 1200"
+
+  without-pins: # finds what a new release of torch or transformers has changed
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Make room for torch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Allow the user namespaces that emulated hosts need
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: pip install --editable '.[dev]'
+      - run: python -m pytest -n 2 --dist loadfile --all tests/integrations/torch_interface tests/integrations/fsdp
