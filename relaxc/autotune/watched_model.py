@@ -28,8 +28,8 @@ class WatchedModel(AutotunedModel):
         super().__init__(adapter, *arguments)
         self.autotuner: Autotuner | None = None
         """None before the first exchange. So a model that never trains, such as a teacher, gets no autotuner."""
-        self.bypass_reason = ""
-        """Why torch averages gradients although a plan may be running, or an empty string. All ranks must agree."""
+        self.fallback_reason = ""
+        """Why the run must fall back to torch at once, or an empty string. All ranks set it in the same exchange."""
         adapter.watcher = self
 
     def begin_exchange(self) -> None:
@@ -53,8 +53,8 @@ class WatchedModel(AutotunedModel):
         if self.autotuner is None:
             note_attached(None)
             self.autotuner = autotuner_for(self)
-        if self.bypass_reason and self.candidate is not None:
-            self.autotuner.stop(self.bypass_reason)
+        if self.fallback_reason and self.candidate is not None:
+            self.autotuner.stop(self.fallback_reason)
         self.autotuner.after_exchange(self)
         if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
             queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.

@@ -114,7 +114,7 @@ class AutotunedDdpModel:
         """None if no plan can train the model."""
         self._script_hook_reason = ""
         if hook is not None:
-            # The parameters are checked first: `unsupported_ranks_reason` suggests a spec, which would refuse them too.
+            # The parameters are checked first: the log suggests a spec for too few ranks, and it would refuse them too.
             try:
                 parameters = read_parameters(wrapper.module, trained=hook.parameters)
                 if hook.group.size() == 1:
@@ -122,23 +122,23 @@ class AutotunedDdpModel:
                 elif hook.group.size() == dist.get_world_size():
                     self.model = _DdpModel(wrapper, hook, parameters, arguments)
                 else:  # The advice depends on a communication hook, which the script registers later.
-                    hook.before_exchange = weak_call(self._stay_for_ranks)
+                    hook.before_exchange = weak_call(self._report_unsupported_ranks)
             except ModelError as error:
                 reason = error.message
         if reason:
-            self._stay(reason)
+            self._stay_with_ddp(reason)
         self.relaxed = cast("AttachedPlan", AutotunedPlan(hook, wrapper.process_group.size()))
 
-    def _stay(self, reason: str) -> None:
+    def _stay_with_ddp(self, reason: str) -> None:
         period = stay_with_torch(TORCH_DDP, reason)
         if self.hook is not None:
             only_observe(self.hook, period, self.hook.parameters, self.hook.group)
 
-    def _stay_for_ranks(self, wrapper: Any) -> None:
+    def _report_unsupported_ranks(self, wrapper: Any) -> None:
         assert self.hook is not None
         if self.hook.watcher is None:
             ranks_reason = unsupported_ranks_reason(self.hook.group.size(), allows_named_spec(wrapper))
-            self._stay(self._script_hook_reason or ranks_reason)
+            self._stay_with_ddp(self._script_hook_reason or ranks_reason)
 
     @property
     def plan(self) -> Plan:
@@ -181,11 +181,11 @@ class _DdpModel(WatchedModel):
 
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
         if reason := unsupported_hook_reason(hook, state, self.group):
-            self.unsupported_reason = self.bypass_reason = reason
+            self.unsupported_reason = self.fallback_reason = reason
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def begin_exchange(self) -> None:
-        if self.bypass_reason:
+        if self.fallback_reason:
             self.adapter.worker = None
         super().begin_exchange()
 

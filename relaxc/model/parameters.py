@@ -118,7 +118,8 @@ def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | 
     """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
     sharded = (*sharded_parameters(model), *(p for p in all_parameters(model) if _unsharded_shape(p) is not None))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if sharded else ()
-    return gather_over_replica(value, ModelParameters((), sharded, (), worker_ranks=frozenset(ranks)))
+    unread = ModelParameters(parameters=(), tensors=sharded, local=(), worker_ranks=frozenset(ranks))
+    return gather_over_replica(value, unread)
 
 
 def shard_of(parameters: ModelParameters) -> tuple[int, int]:

@@ -46,7 +46,7 @@ def _mesh_dimensions(value: Any) -> int:
 def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
     """Yield the place of each trained parameter, and of each module that contains a trained parameter.
 
-    FSDP replaces its parameters by gathered ones in each pass, so they are left to relaxc/attach/fsdp_groups.py.
+    FSDP's parameters are skipped, since FSDP replaces them in each pass. relaxc/attach/fsdp_groups.py checks them.
     """
     ids, of_fsdp = {id(p) for p in trained}, fsdp_groups(model)
     for prefix, module in model.named_modules():

@@ -29,7 +29,7 @@ class UnusedGradient(NamedTuple):
 
     parameter: torch.Tensor
     gradient: weakref.ref[torch.Tensor]
-    """The local shard of the gradient. With a weak reference to a DTensor, `model.to()` would fail."""
+    """The local shard of the gradient. `model.to()` swaps the DTensor itself, which forbids weak references."""
     mark: object
 
 

@@ -32,7 +32,7 @@ def script_of(*lines: str) -> Script:
 @pytest.mark.parametrize("schedule", ["Schedule1F1B", "ScheduleInterleaved1F1B"])
 def test_a_pipeline_exchanges_over_nccl(comparison: Comparison, schedule: str) -> None:
     """With the interleaved schedule, each rank has two plans."""
-    script = replace(pipeline_script(schedule), has_hosts=False)
+    script = replace(pipeline_script(schedule), uses_two_hosts=False)
     expected = comparison.with_torch(script)
     for spec in ("allreduce", "four_bits"):
         assert "over NCCL" in comparison.compare(replace(script, spec=spec), expected)[0].log[0]
@@ -41,8 +41,8 @@ def test_a_pipeline_exchanges_over_nccl(comparison: Comparison, schedule: str) -
 @pytest.mark.also_mock_nccl
 def test_automatic_mode_switches_under_manual_finalization(comparison: Comparison) -> None:
     step = ("backward(model)", "backward(model)", "model.finalize_backward(async_op=True).wait()", STEP)
-    script = script_of("model.set_manual_backward_finalization(True)", *4 * step)
-    assert comparison.compare(replace(script, switches=(1, 4, 6)))[0].exchanges == 5
+    script = script_of("model.set_manual_backward_finalization(True)", *5 * step)
+    assert comparison.compare(replace(script, switches=(1, 3, 4)))[0].exchanges == 3
 
 
 def test_the_plan_waits_for_fsdp_in_a_pass_that_is_not_the_last_one(comparison: Comparison) -> None:

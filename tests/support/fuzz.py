@@ -79,7 +79,7 @@ def run_stage(name: str, stage: stages.Stage, cases: Iterable[tuple[str, Any]], 
         if verdict.is_fault or (options.files and verdict.details):
             print(f"--- {name} {label}: {verdict.kind}\n{verdict.details}")
         if verdict.is_fault:
-            smaller, suffix = (Script.shorter, "py") if name == "scripts" else (smaller_cases, "relax")
+            smaller, suffix = (Script.shortened_variants, "py") if name == "scripts" else (smaller_cases, "relax")
             small = shrink(case, smaller, partial(has_fault, stage, verdict.kind), options.shrink)
             save_and_print(small, name, options.output / f"{name}_{label}.{suffix}")
         if counts["faults"] == options.max_faults:
@@ -129,8 +129,8 @@ def run(options: argparse.Namespace) -> int:
         own = [(label, case) for label, case in saved if isinstance(case, Script) == (name == "scripts")]
         cases = own if saved else random_cases(name, seeds, options.seconds * share / sum(shares.values()))
         faults += run_stage(name, by_name[name], cases, options)
-    if comparison.with_plan:
-        print(f"{comparison.with_plan} scripts have trained with a plan")
+    if comparison.scripts_with_plan:
+        print(f"{comparison.scripts_with_plan} scripts have trained with a plan")
     pool.close()
     comparison.close()
     return 1 if faults else 0

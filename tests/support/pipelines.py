@@ -54,4 +54,4 @@ def pipeline_script(
 ) -> Script:
     start = ("from pipelines import Pipeline", f"model = Pipeline({schedule!r}, {wrapper!r})", "optimizer = sgd(model)")
     step = ("model.backward()", *["model.add_tied_gradients()"] * is_tied, "step(model, optimizer)")
-    return Script("hsdp", (2, 2), start + steps * step, has_hosts=True)
+    return Script("hsdp", (2, 2), start + steps * step, uses_two_hosts=True)

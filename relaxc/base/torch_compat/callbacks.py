@@ -31,8 +31,8 @@ def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def run_within(owner: Any, method: str, context: Callable[[], AbstractContextManager[Any] | None]) -> RemovableHandle:
-    """Run each call of one object's method within the result of `context`. An earlier context encloses a later one."""
+def wrap_method(owner: Any, method: str, context: Callable[[], AbstractContextManager[Any] | None]) -> RemovableHandle:
+    """Run each call of `owner.<method>` inside `context()`, unless that is None. The first context is outermost."""
     if not isinstance(hooked := getattr(owner, method), _HookedMethod):
         setattr(owner, method, hooked := _HookedMethod(hooked))
     handle = RemovableHandle(hooked.contexts)

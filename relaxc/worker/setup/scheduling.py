@@ -183,7 +183,7 @@ def compare_traces(signatures: Sequence[Sequence[Any]]) -> None:
 
 
 def shared_weight_warnings(manifest: Manifest, parameters: ModelParameters, replicas: int) -> list[str]:
-    """Warn if a plan changes weights that other ranks may hold too. Their plan's turns and random numbers differ."""
+    """Warn if the plan updates weights and covers only some ranks. Copies of a weight on other ranks may diverge."""
     ranks, world = replicas * shard_of(parameters)[1], dist.get_world_size()
     if manifest.only_compresses_gradients or ranks >= world:
         return []

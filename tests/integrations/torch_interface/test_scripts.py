@@ -40,6 +40,8 @@ SERVED = {
     "converted_and_back": ("model.double()", "model.float()"),
     "emptied": ("reload(model, lambda net: net.to_empty(device=device))",),
     "emptied_on_meta": ("reload(model, lambda net: net.to_empty(device='meta').to_empty(device=device))",),
+    "penalty_after_a_nested_pass": ("(penalty(model) + loss(model, repeats=1)).backward()", STEP),
+    "swapped_buffer": ("swaps = torch.__future__.set_swap_module_params_on_conversion", "swaps(True); reload(model); swaps(False)"),
     "reduced_twice": ("backward(model, repeats=2)", STEP),
 }  # fmt: skip
 
@@ -69,6 +71,22 @@ def test_fsdp_averages_replaced_parameters_until_the_next_forward_pass(compariso
     layers = "model.head(model.hidden(model.embed(batch()))).square().mean().backward()"
     script = script_of(f"reload(model, assign=True); {NEW_OPTIMIZER}", layers, STEP)
     comparison.compare(replace(script, switches=(1,)))
+
+
+def test_experts_that_are_split_within_a_replica_train_as_with_hsdp(comparison: Comparison) -> None:
+    """Each rank of a replica has its own expert, which FSDP only replicates. The other layers are sharded."""
+    start = (
+        "mesh, net = mesh_of(2, 2), Net()",
+        "experts = dist.init_device_mesh(device, (2, 1, 2), mesh_dim_names=('replicate', 'shard', 'expert'))",
+        "weight = DTensor.from_local(net.hidden.weight.detach()[None], experts['expert'], [Shard(0)])",
+        "net.hidden = nn.Module(); net.hidden.weight = nn.Parameter(weight)",
+        "net.hidden.forward = lambda x: x @ net.hidden.weight.to_local()[0]",
+        "fsdp.fully_shard(net.hidden, mesh=experts['replicate', 'shard'])",
+        "model = fsdp.fully_shard(net, mesh=mesh)",
+        NEW_OPTIMIZER,
+    )
+    script = Script("hsdp", (2, 2), (*start, *3 * TRAIN))
+    assert [comparison.compare(replace(script, switches=each))[0].exchanges for each in (None, (1,))] == [3, 2]
 
 
 REFUSED = {
@@ -115,6 +133,12 @@ def test_a_conversion_frees_the_old_shards_and_changes_no_bit(comparison: Compar
     assert [each.weights.tolist() for each in converted] == [each.weights.tolist() for each in unchanged]
 
 
+def test_a_write_between_two_passes_is_refused_after_a_conversion_too(comparison: Comparison) -> None:
+    write = "with torch.no_grad(): model.head.weight.to_local().mul_(0.5)"
+    with pytest.raises(Refusal, match="RX0620"):
+        comparison.compare(replace(script_of("model.double().float()", "backward(model)", write), spec="late_updates"))
+
+
 def test_a_conversion_frees_the_old_shards_in_automatic_mode(comparison: Comparison) -> None:
     assert comparison.compare(replace(script_of(*OFFLOAD), spec="two_bits", switches=(1,)))[0].exchanges == 3
 
@@ -122,6 +146,10 @@ def test_a_conversion_frees_the_old_shards_in_automatic_mode(comparison: Compari
 FINALIZED = {
     "each_step": 3 * ("backward(model)", "model.finalize_backward()", STEP),
     "exception": ("backward(model)", "model.reset_iter_state()", "backward(model)", "model.finalize_backward()", STEP),
+    "penalties": (*2 * ["(loss(model) + penalty(model)).backward()"], "model.finalize_backward()", STEP),
+    "converted": ("backward(model)", "model.double().float()", "model.finalize_backward()", STEP),
+    "zeroed": ("backward(model)", "optimizer.zero_grad(False)", "backward(model)", "model.finalize_backward()", STEP),
+    "frozen": ("backward(model)", "model.head.requires_grad_(False)", "model.finalize_backward()", STEP),
     "omitted": ("backward(model)", STEP, "model.finalize_backward()"),
 }
 
@@ -133,6 +161,17 @@ def test_manual_finalization(comparison: Comparison, case: str, switches: tuple[
     script = script_of(MANUAL, *FINALIZED[case], MANUAL.replace("True", "False"))
     found = comparison.compare(replace(script, switches=switches))[0]
     assert case != "each_step" or switches or found.exchanges == 7, "a step has one exchange"
+
+
+@with_finalization
+def test_a_hook_between_two_passes_of_manual_finalization_loses_no_mean(comparison: Comparison) -> None:
+    passes = (
+        "backward(model)",
+        "model.head.set_all_reduce_hook(clamp)",
+        "backward(model)",
+        "model.finalize_backward()",
+    )
+    comparison.compare(replace(script_of(MANUAL, *passes, STEP, MANUAL.replace("True", "False")), switches=(1,)))
 
 
 def test_the_log_advises_no_spec_that_would_refuse_a_hook(comparison: Comparison) -> None:

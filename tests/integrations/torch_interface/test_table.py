@@ -24,7 +24,7 @@ def script_of(name: str) -> Script:
     """Return a script that uses the name in its second step, after automatic mode has switched to a plan."""
     row, (kind, layout) = TABLE[name], ("ddp", (2,)) if name in DDP else ("hsdp", (2, 2 if all_cases() else 1))
     lines = {place: [] for place in (ARGUMENT, SETUP, CALL, PASSES)} | {
-        row.place: row.code.replace("UNIT", "model").splitlines()
+        row.place: row.source.replace("UNIT", "model").splitlines()
     }
     steps = ["backward(model)", STEP, *lines[CALL], *(lines[PASSES] or ["backward(model)"]), STEP]
     start = first_lines(kind, layout, lines[ARGUMENT], lines[SETUP])

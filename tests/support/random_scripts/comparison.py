@@ -6,46 +6,40 @@ import numpy as np
 from fuzzing.stages import Fault, Refusal
 from pool import Pool, WorkerError
 
-from random_scripts.running import patch_torch, with_relaxc, with_torch
+from random_scripts.running import patch_torch, run_script, with_relaxc
 from random_scripts.script import COMPRESSED, EXACT, Outcome, Script
 
 TOLERANCE = 1e-6
-MOST_RANKS = 4
-DROPPED_LINES = 8
-"""A random line may be a mistake for torch too. The comparison drops this many lines that make torch raise an error."""
+MAX_RANKS = 4
+MAX_ATTEMPTS = 8
+"""A random line may be invalid under plain torch too. Such lines are removed, with at most this many attempts."""
 
 
 class Comparison:
-    """Has two pools, since the patches of `relaxc run` last as long as their process."""
+    """Runs scripts with and without relaxc. It needs two pools, since the patches of `relaxc run` can't be undone."""
 
     def __init__(self, device: str = "cpu") -> None:
         self._device, self._plain, self._patched = device, Pool(), Pool()
-        self.with_plan = 0
+        self.scripts_with_plan = 0
         """The number of scripts that have passed `check`, and have trained with a plan."""
 
     def with_torch(self, script: Script) -> list[Outcome]:
-        return self._run(self._plain, with_torch, script)
+        return self._plain.run(run_script, script.ranks, script, self._device)
 
     def with_relaxc(self, script: Script) -> list[Outcome]:
         if not self._patched._workers:
-            self._patched.run(patch_torch, MOST_RANKS)
-        return self._run(self._patched, with_relaxc, script)
-
-    def _run(self, pool: Pool, function: object, script: Script) -> list[Outcome]:
-        outcomes = pool.run(function, script.ranks, script, self._device)
-        if any(outcome.error for outcome in outcomes):
-            pool.close()  # An exception within FSDP may have left anything behind.
-        return outcomes
+            self._patched.run(patch_torch, MAX_RANKS)
+        return self._patched.run(with_relaxc, script.ranks, script, self._device)
 
     def check(self, script: Script) -> None:
         """Raise Fault if relaxc changes what the script does, and Refusal if a named spec raises an error code."""
-        for _ in range(DROPPED_LINES):
+        for _ in range(MAX_ATTEMPTS):
             try:
                 expected = self.with_torch(script)
             except WorkerError as error:
                 raise Refusal(f"torch crashes: {error}") from None
             if not (failed := [outcome.line for outcome in expected if outcome.error]):
-                self.with_plan += self.compare(script, expected)[0].exchanges > 0
+                self.scripts_with_plan += self.compare(script, expected)[0].exchanges > 0
                 return
             script = script.without(min(failed))
         raise Refusal("torch raises too many errors")

@@ -6,7 +6,7 @@ import math
 import random
 from dataclasses import replace
 
-from random_scripts.interface import ARGUMENT, CALL, DDP, FSDP, PASSES, PLAN, SETUP, Row, installed_names
+from random_scripts.interface import ARGUMENT, CALL, DDP, FSDP, PASSES, PLAN, SETUP, TORCH, Row, installed_names
 from random_scripts.script import COMPRESSED, EXACT, Script
 
 NAMED_SPECS = (EXACT, EXACT, EXACT, COMPRESSED, "late_updates")
@@ -32,10 +32,11 @@ HABITS_OF_FSDP = (
     Row(CALL, f"reload(model, assign=True); {NEW_OPTIMIZER}"),
     Row(CALL, "reload(model, lambda net: net.to_empty(device=device)); optimizer.zero_grad()"),
     Row(CALL, "model.double().float()"),
-    Row(CALL, "resharded(model).head.bias.register_post_accumulate_grad_hook(lambda p: clamp(p.grad))", automatic=""),
+    Row(CALL, "resharded(model).head.bias.register_post_accumulate_grad_hook(lambda p: clamp(p.grad))", TORCH),
     Row(SETUP, "replace_parameters(model)"),
     Row(PASSES, "(loss(model) + loss(model)).backward()"),
     Row(PASSES, "backward(model, repeats=2)"),
+    Row(PASSES, "(penalty(model) + loss(model, repeats=1)).backward()"),
     Row(PASSES, "chunked(model)"),
 )
 
@@ -55,25 +56,28 @@ def random_script(seed: int) -> Script:
     layout = draw.choice(LAYOUTS[kind])
     rows = [row for name, row in (DDP if kind == "ddp" else FSDP).items() if name in installed_names()]
     rows += 2 * (HABITS if kind == "ddp" else HABITS + HABITS_OF_FSDP)
-    if kind == "shards":  # The call has no effect on a flat mesh. The guide allows it only for plain accumulation.
-        rows = [r._replace(code=r.code.replace("\n", "; ")) if "requires_all_reduce" in r.code else r for r in rows]
+    if kind == "shards":
+        # With --shards, the guide allows this call only for plain accumulation. So no random line may come between.
+        rows = [
+            r._replace(source=r.source.replace("\n", "; ")) if "requires_all_reduce" in r.source else r for r in rows
+        ]
     if draw.random() < 0.7:  # Most scripts must reach a plan.
         rows = [row for row in rows if row.automatic == PLAN]
     elif kind != "ddp":
         rows.append(Row(SETUP, "net.head.weight.grad_dtype = net.head.bias.grad_dtype = torch.float64"))
 
-    def some(place: str, counts: tuple[int, ...]) -> list[str]:
+    def draw_lines(place: str, counts: tuple[int, ...]) -> list[str]:
         units = draw.choice(("model", "model", "model.hidden", "model.head")), draw.choice(("embed", "hidden", "norm"))
-        chosen = draw.choices([row.code for row in rows if row.place == place], k=draw.choice(counts))
+        chosen = draw.choices([row.source for row in rows if row.place == place], k=draw.choice(counts))
         return [code.replace("UNIT", units[0]).replace("LAYER", units[1]) for code in chosen]
 
-    arguments = {code.split("=")[0]: code for code in some(ARGUMENT, (0, 1, 2))}
-    lines = first_lines(kind, layout, list(arguments.values()), some(SETUP, (0, 1, 2)))
+    arguments = {code.split("=")[0]: code for code in draw_lines(ARGUMENT, (0, 1, 2))}
+    lines = first_lines(kind, layout, list(arguments.values()), draw_lines(SETUP, (0, 1, 2)))
     for _ in range(draw.randint(2, 5)):
-        for line in [*"".join(some(PASSES, (0, 1, 1)) or "backward(model)").splitlines(), STEP]:
-            lines += [*some(CALL, (0, 0, 0, 1, 1)), line]
+        for line in [*"".join(draw_lines(PASSES, (0, 1, 1)) or "backward(model)").splitlines(), STEP]:
+            lines += [*draw_lines(CALL, (0, 0, 0, 1, 1)), line]
     lines += ["backward(model)", STEP]
-    script = Script(kind, layout, tuple(lines), draw.choice(NAMED_SPECS), has_hosts=draw.random() < 0.5)
+    script = Script(kind, layout, tuple(lines), draw.choice(NAMED_SPECS), uses_two_hosts=draw.random() < 0.5)
     if draw.random() < 0.35:
         return script
     switches = sorted({draw.randint(1, 3), *draw.sample(range(2, 10), draw.randint(0, 3))})

@@ -1,7 +1,7 @@
 """Each public method and argument of DDP and FSDP2, and what relaxc does with it.
 
 tests/integrations/torch_interface/test_table.py fails if the installed torch has a name without a row, and runs the
-code of each row. That code uses the names of prelude.py. `UNIT` stands for the model or one of its sharded layers.
+lines of each row. They use the names of prelude.py. `UNIT` stands for the model or one of its sharded layers.
 """
 
 from __future__ import annotations
@@ -9,21 +9,21 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch.distributed.fsdp import _fully_shard as fsdp2
 from torch.nn.parallel import DistributedDataParallel
 
 PLAN, TORCH = "a plan serves it", "the run stays with torch"
 ARGUMENT, SETUP, CALL, PASSES = "argument", "setup", "call", "passes"
-"""The places of a row's code: in the call of DDP or `fully_shard`, before the first pass, between any two lines, or
+"""The places of a row's lines: in the call of DDP or `fully_shard`, before the first pass, between any two lines, or
 in place of the backward passes of a step."""
 
 
 class Row(NamedTuple):
     place: str
-    code: str
-    """Without a `place`, a sentence that says why no script needs this name, or why none can use it on a CPU."""
+    source: str
+    """The lines that use the name. If `place` is empty, the reason why the row has none."""
     automatic: str = PLAN
     named: str = PLAN
     """PLAN, or the code of the error with which a named spec refuses the name."""
@@ -82,8 +82,8 @@ DDP = {
     **dict.fromkeys(("DDP.join_hook", "DDP.join_device", "DDP.join_process_group"), INTERNAL),
 }
 
-MANUAL = "model.set_manual_backward_finalization(True)\n{}\nmodel.set_manual_backward_finalization(False)"
-WITHOUT = "UNIT.{0}(False)\nbackward(model)\nUNIT.{0}(True)\nbackward(model)"
+MANUAL_FINALIZATION = "model.set_manual_backward_finalization(True)\n{}\nmodel.set_manual_backward_finalization(False)"
+OFF_THEN_ON = "UNIT.{0}(False)\nbackward(model)\nUNIT.{0}(True)\nbackward(model)"
 FSDP = {
     "fully_shard": ALWAYS,
     "fully_shard(module)": ALWAYS,
@@ -115,23 +115,23 @@ FSDP = {
     "FSDPModule.unshard(async_op)": Row("", "The row of UnshardHandle.wait passes it."),
     "UnshardHandle.wait": Row(PASSES, "evaluate(model)\nUNIT.unshard(async_op=True).wait(); backward(model)"),
     "FSDPModule.reset_iter_state": Row(PASSES, "model(batch()); model.reset_iter_state()\nbackward(model)"),
-    "FSDPModule.set_requires_gradient_sync": Row(PASSES, WITHOUT.format("set_requires_gradient_sync")),
-    "FSDPModule.set_requires_all_reduce": Row(PASSES, WITHOUT.format("set_requires_all_reduce")),
-    "FSDPModule.set_is_last_backward": Row(PASSES, WITHOUT.format("set_is_last_backward")),
-    "FSDPModule.set_reshard_after_backward": Row(PASSES, WITHOUT.format("set_reshard_after_backward")),
+    "FSDPModule.set_requires_gradient_sync": Row(PASSES, OFF_THEN_ON.format("set_requires_gradient_sync")),
+    "FSDPModule.set_requires_all_reduce": Row(PASSES, OFF_THEN_ON.format("set_requires_all_reduce")),
+    "FSDPModule.set_is_last_backward": Row(PASSES, OFF_THEN_ON.format("set_is_last_backward")),
+    "FSDPModule.set_reshard_after_backward": Row(PASSES, OFF_THEN_ON.format("set_reshard_after_backward")),
     "FSDPModule.set_manual_backward_finalization": Row(
-        PASSES, MANUAL.format("backward(model)\nbackward(model); model.finalize_backward()")
+        PASSES, MANUAL_FINALIZATION.format("backward(model)\nbackward(model); model.finalize_backward()")
     ),
     "FSDPModule.finalize_backward": Row(
         PASSES,
-        MANUAL.format(
+        MANUAL_FINALIZATION.format(
             "model.set_requires_gradient_sync(False)\nbackward(model)\nmodel.set_requires_gradient_sync(True)\n"
             "model.finalize_backward()"
         ),
     ),
     "FSDPModule.finalize_backward(async_op)": Row("", "The row of GradientReductionHandle.wait passes it."),
     "GradientReductionHandle.wait": Row(
-        PASSES, MANUAL.format("backward(model); model.finalize_backward(async_op=True).wait()")
+        PASSES, MANUAL_FINALIZATION.format("backward(model); model.finalize_backward(async_op=True).wait()")
     ),
     "FSDPModule.set_all_reduce_hook": Row(CALL, "UNIT.set_all_reduce_hook(clamp)", TORCH, "RX0499"),
     "FSDPModule.set_all_reduce_hook(stream)": Row("", "HSDP refuses it.", TORCH, "RX0499"),
@@ -181,15 +181,25 @@ def installed_names() -> set[str]:
     return names
 
 
-def _names_of(name: str, value: object) -> set[str]:
-    is_function = not inspect.isclass(value)
-    has_arguments = is_function or dataclasses.is_dataclass(value) or value is DistributedDataParallel
-    names = {f"{name}({each})" for each in inspect.signature(value).parameters} if has_arguments else set()
-    if is_function:
-        return {name, *names}
+def _names_of(name: str, value: Any) -> set[str]:
+    """Return the names of a function and its arguments, or of a class's arguments and public members."""
+    if not inspect.isclass(value):
+        return {name, *_arguments_of(name, value)}
+    is_policy = dataclasses.is_dataclass(value)
+    names = _arguments_of(name, value) if is_policy or value is DistributedDataParallel else set()
+    fields = {field.name for field in dataclasses.fields(value)} if is_policy else set()
     for member, method in vars(value).items():
-        if not member.startswith("_") and f"{name}({member})" not in (names if name != "DDP" else ()):
-            parameters = inspect.signature(method).parameters.values() if callable(method) else ()
-            optional = [each.name for each in parameters if each.default is not each.empty]
-            names |= {f"{name}.{member}", *(f"{name}.{'*' if o == 'recurse' else member}({o})" for o in optional)}
+        if not member.startswith("_") and member not in fields:
+            names |= {f"{name}.{member}", *_optional_arguments_of(name, member, method)}
     return names
+
+
+def _arguments_of(name: str, function: Any) -> set[str]:
+    return {f"{name}({argument})" for argument in inspect.signature(function).parameters}
+
+
+def _optional_arguments_of(owner: str, name: str, method: Any) -> set[str]:
+    """Many methods have the argument `recurse`, and one row covers them all."""
+    parameters = inspect.signature(method).parameters.values() if callable(method) else ()
+    optional = [each.name for each in parameters if each.default is not each.empty]
+    return {f"{owner}.{'*' if argument == 'recurse' else name}({argument})" for argument in optional}

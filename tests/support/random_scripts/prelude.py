@@ -18,7 +18,7 @@ device, seeds = "cpu", itertools.count()
 
 
 class Net(nn.Module):
-    """The odd width gives the shards different sizes. The buffer differs between the ranks, unless DDP broadcasts it."""
+    """A small MLP with uneven shards. Its buffer differs between the ranks, unless DDP broadcasts it."""
 
     def __init__(self, width=37):
         super().__init__()
@@ -29,7 +29,8 @@ class Net(nn.Module):
         self.to(device)
 
     def forward(self, x, repeats=0, with_head=True):
-        y = self.hidden(self.embed(x - self.center.item()).tanh()).tanh()
+        y = self.embed(x - self.center.item()).tanh()
+        y = y if repeats else self.hidden(y).tanh()
         for _ in range(repeats):
             y = checkpoint(self.hidden, y, use_reentrant=True).tanh()
         self.center.data.lerp_(x.mean().to(self.center), 0.1 * self.training)
@@ -72,10 +73,10 @@ def backward(model, **arguments):
     loss(model, **arguments).backward()
 
 
-def step(model, optimizer, set_to_none=True):
+def step(model, optimizer):
     resharded(model)
     optimizer.step()
-    optimizer.zero_grad(set_to_none)
+    optimizer.zero_grad()
 
 
 @torch.no_grad()

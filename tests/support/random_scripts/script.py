@@ -21,8 +21,8 @@ class Script:
     lines: tuple[str, ...]
     spec: str = EXACT
     switches: tuple[int, ...] | None = None
-    """The exchanges after which automatic mode switches to `spec` and back, in turn. None makes it a named spec."""
-    has_hosts: bool = False
+    """The exchanges after which automatic mode toggles between torch and `spec`. If None, `spec` is a named spec."""
+    uses_two_hosts: bool = False
     """Whether the ranks are on two hosts."""
 
     @property
@@ -42,7 +42,7 @@ class Script:
     def without(self, first: int, count: int = 1) -> Script:
         return replace(self, lines=self.lines[:first] + self.lines[first + count :])
 
-    def shorter(self) -> list[Script]:
+    def shortened_variants(self) -> list[Script]:
         """Return the script without some of its lines. The last pass and the last step stay."""
         return [self.without(n, count) for count in (4, 2, 1) for n in reversed(range(len(self.lines) - count - 1))]
 
