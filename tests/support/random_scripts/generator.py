@@ -6,6 +6,8 @@ import math
 import random
 from dataclasses import replace
 
+import torch
+
 from random_scripts.interface import ARGUMENT, CALL, DDP, FSDP, PASSES, PLAN, SETUP, TORCH, Row, installed_names
 from random_scripts.script import COMPRESSED, EXACT, Script
 
@@ -61,6 +63,8 @@ def random_script(seed: int) -> Script:
         rows = [
             r._replace(source=r.source.replace("\n", "; ")) if "requires_all_reduce" in r.source else r for r in rows
         ]
+    if (kind, layout) == ("shards", (2, 1)) and torch.__version__ < "2.16":  # The guide states this fault of torch.
+        rows = [row for row in rows if "divide_factor" not in row.source]
     if draw.random() < 0.7:  # Most scripts must reach a plan.
         rows = [row for row in rows if row.automatic == PLAN]
     elif kind != "ddp":
@@ -71,12 +75,15 @@ def random_script(seed: int) -> Script:
         chosen = draw.choices([row.source for row in rows if row.place == place], k=draw.choice(counts))
         return [code.replace("UNIT", units[0]).replace("LAYER", units[1]) for code in chosen]
 
-    arguments = {code.split("=")[0]: code for code in draw_lines(ARGUMENT, (0, 1, 2))}
-    lines = first_lines(kind, layout, list(arguments.values()), draw_lines(SETUP, (0, 1, 2)))
+    lines = []
     for _ in range(draw.randint(2, 5)):
         for line in [*"".join(draw_lines(PASSES, (0, 1, 1)) or "backward(model)").splitlines(), STEP]:
             lines += [*draw_lines(CALL, (0, 0, 0, 1, 1)), line]
-    lines += ["backward(model)", STEP]
+    arguments = {source.split("=")[0]: source for source in draw_lines(ARGUMENT, (0, 1, 2))}
+    if kind == "ddp" and "requires_grad_(False)" in "".join(lines):
+        arguments["find_unused_parameters"] = "find_unused_parameters=True"
+    start = first_lines(kind, layout, list(arguments.values()), draw_lines(SETUP, (0, 1, 2)))
+    lines = [*start, *lines, "backward(model)", STEP]
     script = Script(kind, layout, tuple(lines), draw.choice(NAMED_SPECS), uses_two_hosts=draw.random() < 0.5)
     if draw.random() < 0.35:
         return script
