@@ -68,6 +68,8 @@ def random_script(seed: int) -> Script:
     if draw.random() < 0.7:  # Most scripts must reach a plan.
         rows = [row for row in rows if row.automatic == PLAN]
     elif kind != "ddp":
+        # With --shards, this call would change how often a hook runs.
+        rows = [row for row in rows if kind != "shards" or "requires_all_reduce" not in row.source]
         rows.append(Row(SETUP, "net.head.weight.grad_dtype = net.head.bias.grad_dtype = torch.float64"))
 
     def draw_lines(place: str, counts: tuple[int, ...]) -> list[str]:

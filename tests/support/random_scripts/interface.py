@@ -61,7 +61,10 @@ DDP = {
     "DDP.no_sync": Row(PASSES, "with model.no_sync(): backward(model)\nbackward(model)"),
     "DDP.join": Row(PASSES, "with model.join(): [backward(model) for _ in range(1 + dist.get_rank() % 2)]"),
     "DDP.join(divide_by_initial_world_size)": Row(
-        PASSES, "with model.join(False): [backward(model) for _ in range(1 + dist.get_rank() % 2)]"
+        # Without the second join(), a later join(enable=False) makes torch go on with the last divisor.
+        PASSES,
+        "with model.join(False): [backward(model) for _ in range(1 + dist.get_rank() % 2)]\n"
+        "with model.join(): backward(model)",
     ),
     "DDP.join(enable)": Row(PASSES, "with model.join(enable=False): backward(model)"),
     "DDP.join(throw_on_early_termination)": Row(
