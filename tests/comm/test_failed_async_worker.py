@@ -11,6 +11,8 @@ import pytest
 from member_runs import SILENT, SPECS, logs
 from worker_processes import NEVER, Worker, WorkerProcesses
 
+EXCLUDE_AFTER = "relaxc.worker.asynchronous.exchange_manager.EXCLUDE_AFTER"
+
 
 def start(processes: WorkerProcesses, spec: str, act: str, faulty: int = 3, **job: Any) -> list[Worker]:
     job.setdefault("silent", NEVER)
@@ -60,8 +62,22 @@ def test_a_stopped_worker_is_excluded_and_is_told_so(processes: WorkerProcesses,
 @pytest.mark.slow
 def test_a_stopped_worker_is_excluded_long_before_the_timeout(processes: WorkerProcesses) -> None:
     ranks = {3: {"act": "stop"}}
-    *left, _ = processes.start_group("wander", 4, spec=SPECS["ring weights"], survivors=[0, 1, 2], ranks=ranks)
+    job = {"spec": SPECS["ring weights"], "survivors": [0, 1, 2], "patches": {EXCLUDE_AFTER: 10}}
+    *left, _ = processes.start_group("wander", 4, ranks=ranks, **job)
     check_that_the_others_go_on(processes, left, "it has not answered for 10 s")
+
+
+@pytest.mark.slow
+def test_a_minutes_pause_of_the_host_of_the_store_excludes_nobody(processes: WorkerProcesses) -> None:
+    job = {"spec": SPECS["swarm"], "patches": {"relaxc.comm.failure_detector.LONG_WAIT": 60}, "rank_0_hosts": True}
+    workers = processes.start_group("wander", 4, ranks={0: {"act": "stop"}}, **job)
+    processes.until(lambda: "has waited 6" in logs(*workers))
+    os.kill(workers[0].pid, signal.SIGCONT)
+    for worker in workers:
+        worker.tell("end")
+    processes.wait(workers)
+    assert [worker.status for worker in workers] == [0] * 4, logs(*workers)
+    assert [worker.event("stats")["lost_workers"] for worker in workers] == [0] * 4
 
 
 @pytest.mark.slow

@@ -56,6 +56,9 @@ class Barrier:
         members = msgspec.json.decode(self._store.compare_set(key, "", alive), type=tuple[int, ...])
         if detector.rank not in members:
             raise excluded_by_others(detector)
+        if detector.rank == members[0] and self.reached > 1:  # All members have left the previous barrier.
+            for name in ("barrier", "members"):
+                self._store.delete_key(f"{name}/{self.reached - 1}")
         return members
 
     def _arrived(self, barrier: int) -> set[int]:

@@ -157,6 +157,11 @@ class Matchmaker:
             self._last_waiters.clear()
             self.generation = self.barrier.reached
 
+    def stop(self) -> None:
+        """End the thread, and drop the requests and callbacks, which hold the buffers of their rounds."""
+        self.poller.stop()
+        self._requests, self._callbacks = {}, []
+
     def members_are_ready(self, request: MatchRequest) -> bool:
         """Whether all members that are alive have requested the round. False for a request to any ready peer."""
         with self._lock:
