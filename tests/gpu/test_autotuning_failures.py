@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
+import subprocess
+import sys
 from contextlib import nullcontext
+from pathlib import Path
 from unittest.mock import patch
 
 import gpu
@@ -14,6 +18,7 @@ import torch
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn
+from torchrun import output_of, start_command
 
 import relaxc
 
@@ -113,3 +118,14 @@ def on_small_cards(rank: int, _workers: int, has_direct_link: bool) -> str:
 @pytest.mark.parametrize(("has_direct_link", "plan"), [(False, "four_bits"), (True, TORCH)])
 def test_only_gpus_with_a_direct_link_need_gigabytes_for_nccl(pool: Pool, has_direct_link: bool, plan: str) -> None:
     assert pool.run(on_small_cards, 3, has_direct_link) == [plan] * 3
+
+
+@pytest.mark.skipif(gpu.HAS_MOCK_NCCL, reason="the mock NCCL doesn't use /dev/shm")
+def test_a_small_dev_shm_leaves_the_run_with_ddp(monkeypatch: pytest.MonkeyPatch) -> None:
+    if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
+        pytest.skip("this machine allows no user namespace")
+    monkeypatch.setenv("NCCL_MAX_NCHANNELS", "2")
+    own_shm = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=2g tmpfs /dev/shm && exec "$@"', "sh"]
+    output = output_of(start_command(*own_shm, sys.executable, str(Path(__file__).parent / "scripts" / "small_shm.py")))
+    results = re.findall(r"finished with allreduce: \S+", output)
+    assert len(results) == 3 and len(set(results)) == 1 and "NCCL can't connect" in output, output
