@@ -62,6 +62,16 @@ def test_the_soft_limit_is_raised(pool: Pool, family: str) -> None:
     pool.run(with_a_low_soft_limit, 3, FAMILIES[family])
 
 
+def limit_after_attach(rank: int, _workers: int) -> tuple[int, int]:
+    with free_files(1000):
+        train_briefly(rank, FAMILIES["exact"])
+        return resource.getrlimit(resource.RLIMIT_NOFILE)
+
+
+def test_the_soft_limit_leaves_room_for_stray_connections(pool: Pool) -> None:
+    assert all(soft >= min(65536, hard) for soft, hard in pool.run(limit_after_attach, 2))
+
+
 def with_a_low_hard_limit(rank: int, _workers: int, spec: str, files: int) -> str:
     """Only rank 1 has the limit. Afterwards the plan attaches as usual."""
     train_briefly(rank, spec)
@@ -133,7 +143,7 @@ def test_the_error_names_the_rank_in_the_whole_run(pool: Pool) -> None:
 
 
 def with_a_failure_before_the_channels(rank: int, _workers: int) -> str:
-    failing = patch.object(attach_sequence, "local_shard", side_effect=MemoryError("no memory"))
+    failing = patch.object(attach_sequence, "gradient_source", side_effect=MemoryError("no memory"))
     with failing if rank else nullcontext(), pytest.raises(ExchangeError) as caught:
         train_briefly(rank, FAMILIES["compressed"])
     return caught.value.message

@@ -28,6 +28,7 @@ from waiting import HANG
 import relaxc
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
+from relaxc.integrations.ddp.wrapper import plan_of
 
 IMPORTS = {"gpt": [], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
 STEPS = 7
@@ -423,6 +424,14 @@ def test_a_host_without_the_plan_compiles_the_same_plan(capfd: pytest.CaptureFix
     assert status(["run", "--spec", "own.relax", "--set", "steps=2", "--", sys.executable, "-c", program]) == 0
     Path("own.relax").unlink()
     pool.run(train_without_the_plan_on_rank_1, 2, json.loads(capfd.readouterr().out))
+
+
+def test_a_worker_loads_no_plan_from_a_cache_that_others_can_write(tmp_path: Path) -> None:
+    """The worker's host has another user's folder at the path of the launcher's cache."""
+    (planted := tmp_path / "cache" / "runs" / "key" / "plan").mkdir(parents=True)
+    planted.parents[2].chmod(0o777)
+    with patch.dict(os.environ, RELAXC_SPEC=str(planted), RELAXC_RUN_SOURCE="relax gradients"):
+        assert not plan_of(None, None).folder.is_relative_to(tmp_path)
 
 
 def train_without_the_plan_on_rank_1(rank: int, _workers: int, variables: dict[str, str]) -> None:
