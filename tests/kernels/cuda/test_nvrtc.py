@@ -28,7 +28,7 @@ from relaxc.plan.parameters import Parameter
 
 F32 = (Parameter(0, "weight", (300, 7), "f32"),)
 SAMPLE = {"bytegrad": None, "choco": F32, "one_bit_adam": F32, "topk": None, "moniqua": F32, "dgc": F32,
-          "random_k": None, "natural": None, "demo": F32, "user": None}  # fmt: skip
+          "random_k": None, "natural": None, "demo": F32, "user": None, "two_bits": F32}  # fmt: skip
 """The parameters of the model for each spec. None means kernels for all types."""
 FUSED = re.compile(r"\b(fma|mad)\.(rn|rz|rm|rp)?\.?(ftz\.)?f(16|32|64)")
 ROUGH = re.compile(r"\b(div|sqrt|rcp)\.(approx|full)\S*|\brsqrt\.\S*")
@@ -57,7 +57,7 @@ relax with user
 def emitted(name: str) -> PlanSources:
     source = Source(name, ELSEWHERE) if name == "user" else Source.read(folder("specs") / f"{name}.relax")
     typed = pipeline.to_checked(pipeline.to_spec(source, {}))
-    return emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, name, SAMPLE[name])
+    return emit(typed.program, pipeline.to_paths(typed.program), typed.summaries, name, SAMPLE.get(name, F32))
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +93,13 @@ def test_every_kernel_compiles_without_spills(
     if name not in OF_A_LIBRARY:
         assert not FUSED.search(made.ptx), FUSED.search(made.ptx)
         assert not ROUGH.search(made.ptx), ROUGH.search(made.ptx)
+
+
+@pytest.mark.slow
+def test_two_blocks_of_a_fitted_encoder_fit_into_an_sm(tmp_path: Path) -> None:
+    """An SM has 65,536 registers. Without a launch bound, this encoder takes 137 for each of its 256 threads."""
+    uses = list(kernels.resources_in(compiled(emitted("late_updates").cuda, "sm_120", tmp_path / "log").log))
+    assert all(use.registers <= 128 and not use.spills for use in uses), uses
 
 
 def test_the_patterns_find_inexact_instructions() -> None:
