@@ -72,6 +72,13 @@ class Row(NamedTuple):
     megabytes: float
 
 
+def resources() -> tuple[int, int, float]:
+    """Return this process's threads, open files, and megabytes of resident memory."""
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    threads, files = (len(os.listdir(f"/proc/self/{name}")) for name in ("task", "fd"))  # noqa: PTH208 - faster
+    return threads, files, pages * os.sysconf("SC_PAGE_SIZE") / 1e6
+
+
 def _local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to_local() if isinstance(tensor, DTensor) else tensor.detach()
 
@@ -167,14 +174,14 @@ class Worker:
     def _observe(self) -> Row:
         settings, iteration = self._settings, self._relaxed.iterations
         seen, around = (sum(t.double().sum().item() for t in self._states(name)) for name in ("seen", "around"))
+        threads, files, megabytes = resources()
         return Row(
             time.monotonic(), os.getpid(), settings.host, settings.shard, settings.attempt,
             self._membership.view.number, self._membership.workers, iteration,
             digest=_digest(tensor for name in settings.case.equal for tensor in self._states(name)),
             finite=math.isfinite(sum(weights.sum().item() for weights in self._states("weights"))),
             lr=self._optimizer.param_groups[0]["lr"], balance=around - seen,
-            threads=len(os.listdir("/proc/self/task")), files=len(os.listdir("/proc/self/fd")),  # noqa: PTH208 - faster
-            megabytes=int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6,
+            threads=threads, files=files, megabytes=megabytes,
         )  # fmt: skip
 
     def _carry_out(self, name: str, *arguments: Any) -> None:
