@@ -49,7 +49,7 @@ class Comparison:
         expected = expected or self.with_torch(script)
         assert not expected[0].error, expected[0].error
         found = self.with_relaxc(script)
-        if failed := sorted((each for each in found if each.error), key=lambda each: (each.line, not each.code)):
+        if failed := sorted((each for each in found if each.error), key=cause_first):
             if script.switches is None and failed[0].code:
                 raise Refusal(failed[0].error.strip().rpartition("Error: ")[2])
             raise Fault(f"relaxc raises {failed[0].code or 'an error without a code'}", failed[0].error)
@@ -65,6 +65,11 @@ class Comparison:
     def close(self) -> None:
         self._plain.close()
         self._patched.close()
+
+
+def cause_first(outcome: Outcome) -> tuple[bool, int, bool]:
+    """Order the ranks' errors. With a delay, a rank can miss a failed rank (RX0603) at an earlier line."""
+    return outcome.code == "RX0603", outcome.line, not outcome.code
 
 
 def are_equal(outcomes: list[Outcome]) -> bool:
