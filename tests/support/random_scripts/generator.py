@@ -40,6 +40,7 @@ HABITS_OF_FSDP = (
     Row(PASSES, "backward(model, repeats=2)"),
     Row(PASSES, "(penalty(model) + loss(model, repeats=1)).backward()"),
     Row(PASSES, "chunked(model)"),
+    Row(PASSES, "interrupted(model); model.reset_iter_state()\nbackward(model)"),
 )
 
 

@@ -1,6 +1,7 @@
 """The model and the functions that a script uses. None of them knows of relaxc."""
 
 import itertools
+from contextlib import suppress
 
 import torch
 import torch.distributed as dist
@@ -71,6 +72,17 @@ def loss(model, **arguments):
 
 def backward(model, **arguments):
     loss(model, **arguments).backward()
+
+
+def interrupted(model):
+    """Run a backward pass that runs out of memory in the first layer, and catch the error."""
+
+    def fail(_gradient):
+        raise torch.OutOfMemoryError
+
+    handle = model.embed.register_forward_hook(lambda _module, _inputs, y: y.register_hook(fail) and None)
+    with handle, suppress(torch.OutOfMemoryError):
+        backward(model)
 
 
 def step(model, optimizer):
