@@ -49,9 +49,10 @@ def test_a_weight_that_two_stages_share_stays_equal_or_the_log_warns(comparison:
     )
     first, last = found[0].weights[: WIDTH * WIDTH], found[1].weights[-WIDTH * WIDTH :]
     has_warned = any(CANT_KEEP_EQUAL in line for line in found[0].log)
-    print(spec, has_warned, np.array_equal(first, last))
     assert has_warned != (spec in ("allreduce", "four_bits", "two_bits")), found[0].log
     assert has_warned or np.array_equal(first, last)
+    if spec in ("allreduce", "four_bits", "two_bits", "low_rank", "relax weights { every = 2 }"):
+        assert np.array_equal(found[0].weights, found[2].weights), "the replicas of a stage are equal"
 
 
 @pytest.mark.slow

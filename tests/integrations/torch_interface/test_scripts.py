@@ -15,7 +15,7 @@ from fuzzing.stages import Fault, Refusal, verdict_of
 from random_scripts.comparison import Comparison
 from random_scripts.generator import NEW_OPTIMIZER, STEP, first_lines, random_script
 from random_scripts.interface import installed_names
-from random_scripts.script import Script
+from random_scripts.script import COMPRESSED, EXACT, Script
 
 TRAIN = ("backward(model)", STEP)
 MANUAL = "model.set_manual_backward_finalization(True)"
@@ -59,6 +59,22 @@ def test_a_switch_between_two_micro_batches_loses_neither(comparison: Comparison
     without = "model.hidden.set_requires_all_reduce({})".format
     script = script_of(without(False), "backward(model)", "backward(model)", without(True))
     comparison.compare(replace(script, switches=switches))
+
+
+RECOVERIES = {
+    "reset": ("model.reset_iter_state()",),
+    "reset_and_zeroed": ("model.reset_iter_state()", "optimizer.zero_grad(set_to_none=False)"),
+    "not_reset": ("optimizer.zero_grad()",),  # FSDP then reduces no further gradient.
+}
+
+
+@pytest.mark.parametrize(("case", "kind"), pairs(RECOVERIES, ("hsdp", "shards")))
+def test_automatic_mode_goes_on_after_an_exception_in_backward(comparison: Comparison, case: str, kind: str) -> None:
+    script = script_of("interrupted(model)", *RECOVERIES[case], kind=kind)
+    expected = comparison.with_torch(script)
+    for spec, switches in ((EXACT, (1,)), (EXACT, (3,)), (EXACT, (1, 3)), (COMPRESSED, (1,))):
+        found = comparison.compare(replace(script, spec=spec, switches=switches), expected)[0]
+        assert found.exchanges >= 2 or case == "not_reset"
 
 
 def test_a_model_with_replaced_parameters_gets_a_plan(comparison: Comparison) -> None:
@@ -121,16 +137,38 @@ OFFLOAD = (
 )
 
 
-@pytest.mark.parametrize(
-    "spec", some_of([*(each for each in gpu.FAMILIES.values() if each != "swarm"), "two_bits", "late_updates"], "late_updates")
+SPECS = (
+    *(spec for family, spec in gpu.FAMILIES.items() if family != "asynchronous"),  # A sharded model refuses this family.
+    "four_bits", "two_bits", "low_rank", "late_updates", "late_signs", "compress=8bit, topology=ring, delay=2",
 )  # fmt: skip
+with_each_spec = pytest.mark.parametrize("spec", some_of(SPECS, "late_updates"))
+
+
+def assert_same_bits(comparison: Comparison, spec: str, *scripts: Script) -> None:
+    first, *others = ([each.weights.tolist() for each in comparison.compare(replace(s, spec=spec))] for s in scripts)
+    assert all(other == first for other in others)
+
+
+@with_each_spec
 def test_a_conversion_frees_the_old_shards_and_changes_no_bit(comparison: Comparison, spec: str) -> None:
-    steps = 8 * TRAIN
-    converted, unchanged = (
-        comparison.compare(replace(script_of(*lines, "backward(model)", *lines[-3::2], STEP, *steps), spec=spec))
-        for lines in (OFFLOAD, ())
-    )
-    assert [each.weights.tolist() for each in converted] == [each.weights.tolist() for each in unchanged]
+    scripts = (script_of(*lines, "backward(model)", *lines[-3::2], STEP, *8 * TRAIN) for lines in (OFFLOAD, ()))
+    assert_same_bits(comparison, spec, *scripts)
+
+
+@with_each_spec
+def test_new_parameters_train_as_the_old_ones_would(comparison: Comparison, spec: str) -> None:
+    load = "resharded(model).load_state_dict(sharded(Net(), mesh).state_dict(), assign={})".format
+    assigned = script_of(load(True), NEW_OPTIMIZER, *4 * TRAIN, setup=("replace_parameters(model)",))
+    assert_same_bits(comparison, spec, assigned, script_of(load(False), NEW_OPTIMIZER, *4 * TRAIN))
+
+
+@with_finalization
+@with_each_spec
+def test_manual_finalization_changes_no_bit(comparison: Comparison, spec: str) -> None:
+    sync = "model.set_requires_gradient_sync({})".format
+    accumulated = (sync(False), "backward(model)", sync(True), "backward(model)")
+    manual, automatic = (MANUAL, *4 * (*accumulated, "model.finalize_backward()", STEP)), 4 * (*accumulated, STEP)
+    assert_same_bits(comparison, spec, script_of(*manual, MANUAL.replace("True", "False")), script_of(*automatic))
 
 
 def test_a_write_between_two_passes_is_refused_after_a_conversion_too(comparison: Comparison) -> None:
