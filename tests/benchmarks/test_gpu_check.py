@@ -113,7 +113,7 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
 
 
 def test_the_limits_of_all_parts_add_up_to_at_most_70_minutes() -> None:
-    repeats = {"sanitizer": 2, "training": 6}
+    repeats = {"sanitizer": 2, "training": 8}
     assert sum(seconds * repeats.get(kind, 1) for kind, seconds in check.LIMITS.items()) <= 70 * 60
 
 
@@ -174,6 +174,7 @@ def test_the_check_names_a_spec_if_it_is_long_or_if_the_default_stays_with_ddp(
         status == 0 and "| DDP on TCP sockets | passed |" in text and "| relaxc run on TCP sockets | passed |" in text
     )
     assert re.findall(r"^\| relaxc run --spec (\w+) on ", text, re.MULTILINE) == named_specs
+    assert f"| {fine_tuning.RING} on TCP sockets | passed |" in text
     assert ("| tests |" in text) == ("No link could be emulated" in text) == (words == "--long")
 
 
@@ -182,9 +183,9 @@ def test_slow_kernels_get_no_verdict_and_a_failed_build_is_on_the_page(
 ) -> None:
     programs = Programs(monkeypatch, ["torch's DDP"], failing=check.BUILDS)
     status, text = checked(tmp_path, "--seconds 7", monkeypatch)
-    assert status == 1 and "Parts: 6 passed, 1 failed, 0 skipped.\n" in text and "| g++ has crashed |" in text
+    assert status == 1 and "Parts: 7 passed, 1 failed, 0 skipped.\n" in text and "| g++ has crashed |" in text
     assert "| kernels | passed |" in text and "| `8bit` | encode | 9 | 0.1 | 0.05 |" in text
-    assert [command.arguments[-1] for command in programs.trainings] == ["--seconds=7.0"] * 3
+    assert [command.arguments[-1] for command in programs.trainings] == ["--seconds=7.0"] * 4
 
 
 def test_on_two_hosts_the_quick_check_trains_over_their_link() -> None:
@@ -221,15 +222,15 @@ def test_the_build_of_torch_suits_the_driver(
     assert wanted_torch() == torch
 
 
-@pytest.mark.parametrize(("gpus", "backend", "devices"), [(1, "gloo", ["0", "0"]), (3, "nccl", ["0", "1"])])
+@pytest.mark.parametrize(("gpus", "devices"), [(1, ["0", "0"]), (3, ["0", "1"])])
 def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
-    gpus: int, backend: str, devices: list[str], monkeypatch: pytest.MonkeyPatch
+    gpus: int, devices: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosts, "_hold_namespaces", refuse_namespaces)
     with links.sockets(gpus, hosts.Link(1000)) as placement:
         first, second = (command.environment for command in placement.commands([], ["train.py"]))
     assert placement.notes[0] == "**No link could be emulated** (no namespaces: Operation not permitted)."
-    assert placement.backend == backend and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices
+    assert placement.backend == "nccl" and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices
     assert first["RELAXC_HOST"] != second["RELAXC_HOST"] and first["NCCL_HOSTID"] != second["NCCL_HOSTID"]
     assert first["NCCL_SHM_DISABLE"] == first["NCCL_P2P_DISABLE"] == "1" and first["NCCL_SOCKET_IFNAME"] == "=lo"
 

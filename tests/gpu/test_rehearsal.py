@@ -14,11 +14,12 @@ import pytest
 from ports import free_port
 
 from benchmarks.gpu.check.check import PAGE
+from benchmarks.gpu.check.fine_tuning import RING
 from benchmarks.gpu.check.workload import ROOT
 
 pytestmark = gpu.only_mock_gpu  # On a card, the long check itself runs this folder.
 
-TWO_T4 = {"MOCK_GPU_DEVICES": "2", "MOCK_GPU_CAPABILITY": "75"}
+T4 = {"MOCK_GPU_CAPABILITY": "75"}
 INSTALL_NOTHING = {"PIP_DRY_RUN": "1", "PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}
 """The environment of the tests must stay as it is. For pip, the value 0 turns the isolation of the build off."""
 
@@ -48,14 +49,24 @@ def methods_in(page: str) -> list[str]:
     return re.findall(r"^\| `(.+)` \|.* GB \|$", page, re.MULTILINE)
 
 
-def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
-    bundle_working_tree(tmp_path / "input" / "datasets" / "owner" / "name")
+@pytest.mark.parametrize(
+    ("upload", "gpus"),
+    [
+        pytest.param("input/datasets/owner/name", 2, id="kaggle"),
+        pytest.param("content", 1, id="colab", marks=pytest.mark.slow),
+    ],
+)
+def test_the_notebook_prints_a_page(upload: str, gpus: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bundle_working_tree(tmp_path / upload)
+    (tmp_path / "content").mkdir(exist_ok=True)
+    monkeypatch.chdir(tmp_path / "content")
     script = notebook_as_shell_script(tmp_path / "input")
-    variables = os.environ | TWO_T4 | INSTALL_NOTHING | {"HOME": str(tmp_path)}
+    variables = os.environ | T4 | INSTALL_NOTHING | {"MOCK_GPU_DEVICES": str(gpus), "HOME": str(tmp_path)}
     done = subprocess.run(["bash", "-ec", script], env=variables, stdout=subprocess.PIPE, text=True, check=False)
     assert done.returncode == 0, done.stdout
     page = done.stdout
-    assert methods_in(page)[:2] == ["DDP", "relaxc run"]
+    assert methods_in(page)[:2] == ["DDP", "relaxc run"] and methods_in(page)[-1] == RING
+    assert ("the times mean little" in page) == (gpus == 1) and " over NCCL" in page, page
     assert re.search(r"^\| `relaxc run[^|]*` \| (four|three|two)_bits \| \d+ to ", page, re.MULTILINE), page
     assert "TCP on loopback" in page and "NCCL may only use TCP" in page and "| `fitted(4)` | decode |" in page, page
 
@@ -78,8 +89,8 @@ def page_of(check: subprocess.Popen[bytes], folder: Path) -> str:
 def test_the_long_check_on_a_single_gpu(tmp_path: Path) -> None:
     check = start_check(tmp_path, "--long", "--only", "self-test", "tests", "sanitizer", "sockets")
     page = page_of(check, tmp_path)
-    assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec late_updates"]
-    assert "Parts: 9 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
+    assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec late_updates", RING]
+    assert "Parts: 10 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
 
 
 @pytest.mark.slow
@@ -95,5 +106,5 @@ def test_two_hosts_write_the_same_page(tmp_path: Path) -> None:
     checks = {name: start_check(tmp_path / name, *options, RELAXC_HOST=name) for name in "ab"}
     for name, check in checks.items():
         page = page_of(check, tmp_path / name)
-        assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec four_bits"]
+        assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec four_bits", RING]
         assert "2 workers run on 2 hosts" in page and "## Versions (host 2)" in page, page

@@ -1,7 +1,7 @@
 """Times relaxc's kernels on this host's GPUs, and fine-tunes a model with DDP and under `relaxc run`.
 
 The result is one Markdown page. A part that fails is reported there, and the other parts still run. The exit status is
-then 1. The check is planned to take about ten minutes, or about an hour with --long.
+then 1. The check is planned to take 10 to 15 minutes, or about an hour with --long.
 """
 
 import argparse

@@ -32,9 +32,9 @@ LIMITS = {
     "kernels": 120,
     "sanitizer": 100,
     "model": 240,
-    "training": 270,
+    "training": 200,
 }
-"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below 70 minutes.
+"""The time limit of each part, in seconds. With two sanitizer tools and eight trainings, the sum is below 70 minutes.
 
 A training that is longer than `LONG.seconds` gets a proportionally longer limit.
 """

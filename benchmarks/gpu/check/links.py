@@ -17,7 +17,7 @@ SOCKETS_BETWEEN_HOSTS = {"NCCL_IB_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0", "NCCL
 ONLY_SOCKETS = SOCKETS_BETWEEN_HOSTS | WITHOUT_P2P | {"NCCL_SHM_DISABLE": "1"}
 """Without these variables, NCCL would bypass the sockets through NVLink, PCIe, shared memory or InfiniBand."""
 LOOPBACK = "The workers count as two hosts, and use TCP on loopback without a limit on its rate."
-ONE_GPU = "Two workers take turns on the only GPU. They use Gloo, since NCCL needs a GPU for each worker."
+ONE_GPU = "Two workers take turns on the only GPU, so **the times mean little.** NCCL may only use TCP."
 TWO_GPUS = "Each of two workers has its own GPU. NCCL may only use TCP."
 FOUR_GPUS = "Each of the two hosts has two GPUs. Between the hosts, NCCL may only use TCP."
 
@@ -44,11 +44,11 @@ def own_links(cluster: Cluster) -> Iterator[Placement]:
         backend = "Gloo" if cluster.own.is_mock_gpu else "NCCL"
         commands = partial(_with_torchrun, cluster, cluster.address, cluster.port)
         yield Placement([f"{gpus} workers run on {cluster.count} hosts, over {backend}."], commands, backend.lower())
-        return
-    with loopback_hosts(2) as hosts:
-        if gpus == 1:
-            yield Placement([ONE_GPU], partial(_on_hosts, hosts, gpus, 1, are_apart=False), "gloo")
-        else:
+    elif gpus == 1:
+        with sockets(gpus, None) as placement:
+            yield placement
+    else:
+        with loopback_hosts(2) as hosts:
             commands = partial(_with_torchrun, cluster, hosts.address(0), hosts.free_port())
             yield Placement([f"{gpus} workers run on one host, over NCCL."], commands, "nccl")
 
@@ -68,15 +68,11 @@ def sockets(gpus: int, link: Link | None, lacks_p2p: bool = False) -> Iterator[P
         if hosts.reason:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
         # The mock NCCL uses no network, but can sleep for as long as its bytes would take.
-        only_sleeps = os.environ.get("TEST_NCCL") == "mock" and gpus > 1
+        only_sleeps = os.environ.get("TEST_NCCL") == "mock"
         variables = {"MOCK_GPU_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
         variables |= ONLY_SOCKETS if per_host == 1 else SOCKETS_BETWEEN_HOSTS | (WITHOUT_P2P if lacks_p2p else {})
-        yield Placement(
-            notes,
-            partial(_on_hosts, hosts, gpus, per_host, are_apart=True, **variables),
-            "gloo" if gpus == 1 else "nccl",
-            None if only_sleeps else lambda: traffic_of(hosts, 0).sent,
-        )
+        commands = partial(_on_hosts, hosts, gpus, per_host, **variables)
+        yield Placement(notes, commands, "nccl", None if only_sleeps else lambda: traffic_of(hosts, 0).sent)
 
 
 def _with_torchrun(
@@ -92,23 +88,15 @@ def _with_torchrun(
 
 
 def _on_hosts(
-    hosts: Hosts,
-    gpus: int,
-    per_host: int,
-    prefix: Sequence[str],
-    script: Sequence[str],
-    *,
-    are_apart: bool,
-    **variables: str,
+    hosts: Hosts, gpus: int, per_host: int, prefix: Sequence[str], script: Sequence[str], **variables: str
 ) -> list[Command]:
-    """Return the command of each process. With `are_apart`, relaxc and NCCL treat the hosts as two computers."""
+    """Return the command of each process. NCCL lets two processes share a GPU if their host IDs differ."""
     commands, port = [], hosts.free_port()
     for rank in range(hosts.count * per_host):
         host = rank // per_host
         own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus)}
         own |= {"WORLD_SIZE": str(hosts.count * per_host), "LOCAL_WORLD_SIZE": str(per_host)}
-        if are_apart:
-            own |= {"NCCL_SOCKET_IFNAME": f"={hosts.interface}"}
-            own |= dict.fromkeys(("RELAXC_HOST", "NCCL_HOSTID"), f"host{host}")
+        own |= {"NCCL_SOCKET_IFNAME": f"={hosts.interface}"}
+        own |= dict.fromkeys(("RELAXC_HOST", "NCCL_HOSTID"), f"host{host}")
         commands.append(Command([*prefix, sys.executable, *script], own, partial(hosts.spawn, host)))
     return commands

@@ -37,7 +37,7 @@ class Workload:
 
 
 QUICK = Workload(seconds=60, characters=1_000_000, network=None, spec=None)
-LONG = Workload(seconds=150, characters=5_000_000, network="1Gbps", spec="late_updates")
+LONG = Workload(seconds=100, characters=5_000_000, network="1Gbps", spec="late_updates")
 
 
 def text_of_checkout(characters: int) -> str:
