@@ -1,4 +1,4 @@
-"""`make test-versions`: kernels write the same bytes when they are compiled by clang, or for aarch64 and run by qemu."""
+"""`make test-versions`: kernels write the same bytes with clang, with Colab's g++ 11, and on aarch64 under qemu."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def build_driver(cxx: list[str], folder: Path) -> Path:
 
 
 @pytest.mark.optimized
-@pytest.mark.parametrize("target", ["aarch64", "clang", "newest-clang"])
+@pytest.mark.parametrize("target", ["aarch64", "clang++", "newest-clang", "g++-11"])
 def test_kernels_write_the_bytes_of_this_machine(target: str, tmp_path: Path) -> None:
     if target == "aarch64":
         command = [program("qemu-aarch64"), build_driver([program("aarch64-linux-gnu-g++"), "-static"], tmp_path)]
     else:
-        clang = program("clang++") if target == "clang" else str(newest_clang())
-        command = [build_driver([clang, "-march=native"], tmp_path)]
+        cxx = str(newest_clang()) if target == "newest-clang" else program(target)
+        command = [build_driver([cxx, "-march=native"], tmp_path)]
     here = ctypes.CDLL(str(build_kernels(emit_kernels(kernels()))))
     different = []
     for index, (kernel, launch) in enumerate(zip(kernels(), emit_cuda(kernels())[1], strict=True)):
