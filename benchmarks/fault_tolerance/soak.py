@@ -1,6 +1,6 @@
 """Trains a tiny model for a long time on a bad network, and compares a worker's resources near the start and the end.
 
-The link loses 1 % of its packets, and a worker stalls every few seconds. In one long pause, rank 0 and the store stop.
+The link loses 1 % of its packets, and a worker stalls every 17 seconds. In one long pause, rank 0 and the store stop.
 In another one, a host loses its link. The results are counts and processor times, so all modes run side by side.
 """
 
@@ -34,7 +34,7 @@ RESULTS = Results.beside(__file__)
 MODES = {"automatic": "", "late_updates": "late_updates", "swarm": "swarm", "elastic": "four_bits"}
 """The spec of each mode. The link is so slow that automatic mode switches to a plan."""
 LINK, WORKERS = Link(2, delay=0.002, loss=0.01), 3
-SECONDS, STALL, PAUSE, STEP = 1800, 1.5, 60, 0.02
+SECONDS, STALL_SECONDS, PAUSE_SECONDS, STEP_SECONDS = 1800, 1.5, 60, 0.02
 """The seconds of the run, of a stall, of a long pause, and of the sleep that stands for an accelerator's step."""
 PERIODS = 100
 """Each period of the run has one stall, and gives one sample of each worker."""
@@ -68,7 +68,7 @@ def train(settings: Settings, namespaces: list[str]) -> None:
     file = settings.folder / f"{settings.host}.partial"
     for step in itertools.count(1):
         x, y = task.batch(settings.host, step)
-        time.sleep(STEP)
+        time.sleep(STEP_SECONDS)
         torch.nn.functional.mse_loss(model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -104,13 +104,13 @@ class SoakCluster(Cluster):
     def disturb(self, period: int) -> None:
         """Stall a worker. After a third and after two thirds of the run, make a long pause instead."""
         if period == PERIODS // 3:
-            self.stop([*self.pids(0), self.store.pid], PAUSE)
+            self.stop([*self.pids(0), self.store.pid], PAUSE_SECONDS)
         elif period == 2 * PERIODS // 3:
             self.drop([link for host in range(self.hosts.count) for link in ((1, host), (host, 1)) if host != 1])
-            time.sleep(PAUSE)
+            time.sleep(PAUSE_SECONDS)
             self.mend_network()
         else:
-            self.stop(self.pids(period % WORKERS), STALL)
+            self.stop(self.pids(period % WORKERS), STALL_SECONDS)
 
 
 class Moment(NamedTuple):
@@ -125,7 +125,7 @@ def summary_of(moments: list[Moment]) -> Row:
     by_worker = list(zip(*(moment.workers for moment in moments), strict=True))
     steps = [samples[-1].steps - samples[0].steps for samples in by_worker]
     seconds = [samples[-1].processor_seconds - samples[0].processor_seconds for samples in by_worker]
-    # A report or a probe has a thread and a socket for a moment, so the medians count.
+    # Reports and probes briefly add a thread and a socket, so use medians.
     medians = {
         name: [median(getattr(sample, name) for sample in samples) for samples in by_worker]
         for name in ("threads", "files", "megabytes", "has_plan")
@@ -140,14 +140,15 @@ def summary_of(moments: list[Moment]) -> Row:
 def soak(spec: str, seconds: float = SECONDS) -> Row:
     with linked_hosts(WORKERS + 1, LINK) as hosts, tempfile.TemporaryDirectory() as folder:
         cluster = SoakCluster(hosts, Settings(task.Case(spec, (), WORKERS), Path(folder), "", 0, 0))
-        cluster.restarts, moments = False, []
+        cluster.restarts = False
+        moments = []
         try:
             cluster.wait(600, lambda: sum(each.has_plan for each in cluster.samples()) == WORKERS or cluster.ends)
             for period in range(PERIODS + 1):
                 moments.append(Moment(time.monotonic(), cluster.store_bytes(), cluster.samples()))
                 if period < PERIODS:
                     cluster.disturb(period)
-                    cluster.wait((seconds - 2 * PAUSE) / PERIODS - STALL)
+                    cluster.wait((seconds - 2 * PAUSE_SECONDS) / PERIODS - STALL_SECONDS)
         finally:
             cluster.close()
         for end in cluster.ends:

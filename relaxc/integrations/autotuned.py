@@ -114,7 +114,7 @@ class AutotunedDdpModel:
         """None if no plan can train the model."""
         self._script_hook_reason = ""
         if hook is not None:
-            # The parameters are checked first: the log suggests a spec for too few ranks, and it would refuse them too.
+            # Check the parameters first. If they are unsupported, the log must not suggest a named spec.
             try:
                 parameters = read_parameters(wrapper.module, trained=hook.parameters)
                 if hook.group.size() == 1:
@@ -136,7 +136,7 @@ class AutotunedDdpModel:
 
     def _report_unsupported_ranks(self, wrapper: Any) -> None:
         assert self.hook is not None
-        if self.hook.watcher is None:
+        if self.hook.watcher is None:  # Only the first exchange reports, and `_stay_with_ddp` then sets the watcher.
             ranks_reason = unsupported_ranks_reason(self.hook.group.size(), allows_named_spec(wrapper))
             self._stay_with_ddp(self._script_hook_reason or ranks_reason)
 
@@ -185,7 +185,7 @@ class _DdpModel(WatchedModel):
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def begin_exchange(self) -> None:
-        if self.fallback_reason:
+        if self.fallback_reason:  # The script's hook must already run in this exchange.
             self.adapter.worker = None
         super().begin_exchange()
 

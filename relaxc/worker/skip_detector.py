@@ -29,7 +29,7 @@ class UnusedGradient(NamedTuple):
 
     parameter: torch.Tensor
     gradient: weakref.ref[torch.Tensor]
-    """The local shard of the gradient. `model.to()` swaps the DTensor itself, which forbids weak references."""
+    """The local shard of the gradient. `model.to()` would fail if the DTensor itself had a weak reference."""
     mark: object
 
 

@@ -31,22 +31,26 @@ class Pipeline(nn.ModuleList):
             self.append(net := nn.Sequential(*(each for layer in layers for each in (layer, nn.Tanh()))).to(own))
             if wrapper == "ddp":
                 net = nn.parallel.DistributedDataParallel(net, process_group=mesh.get_group("replicate"))
-            for module in (net[2], net) if wrapper == "fsdp" else ():
-                fsdp.fully_shard(module, mesh=mesh["replicate", "shard"])
-            # With DDP, torch can't infer the shapes of a stage's input and output.
-            shapes = [torch.zeros(2, WIDTH, device=own, requires_grad=each) for each in (index > 0, True)]
-            stages.append(
-                pipelining.PipelineStage(net, index, count, own, *shapes * (wrapper == "ddp"), group=self.group)
-            )
+                # With DDP, torch can't infer the shapes of a stage's input and output.
+                shapes = [torch.zeros(2, WIDTH, device=own, requires_grad=each) for each in (index > 0, True)]
+            else:
+                shapes = []
+                for module in (net[2], net):
+                    fsdp.fully_shard(module, mesh=mesh["replicate", "shard"])
+            stages.append(pipelining.PipelineStage(net, index, count, own, *shapes, group=self.group))
         self.schedule = getattr(pipelining, schedule)(stages if count > 2 else stages[0], 2, nn.functional.mse_loss)
 
     def backward(self) -> None:
         x = prelude.batch().repeat(1, WIDTH // 8)
-        self.schedule.step(target=x.sin()) if self.rank else self.schedule.step(x)
+        if self.rank == 0:
+            self.schedule.step(x)
+        else:
+            self.schedule.step(target=x.sin())
 
     def add_tied_gradients(self) -> None:
         """Treat the first and the last layer as one weight, as scripts do with an embedding and an output layer."""
-        dist.all_reduce(self[0][-2 * self.rank].weight.grad.to_local(), group=self.group)
+        layer = self[0][0] if self.rank == 0 else self[0][-2]
+        dist.all_reduce(layer.weight.grad.to_local(), group=self.group)
 
 
 def pipeline_script(

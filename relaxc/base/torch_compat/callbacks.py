@@ -32,7 +32,7 @@ def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def wrap_method(owner: Any, method: str, context: Callable[[], AbstractContextManager[Any] | None]) -> RemovableHandle:
-    """Run each call of `owner.<method>` inside `context()`, unless that is None. The first context is outermost."""
+    """Run each call of `owner.<method>` within the result of `context()`, if any. Later contexts are innermost."""
     if not isinstance(hooked := getattr(owner, method), _HookedMethod):
         setattr(owner, method, hooked := _HookedMethod(hooked))
     handle = RemovableHandle(hooked.contexts)

@@ -151,8 +151,8 @@ def assert_same_bits(comparison: Comparison, spec: str, *scripts: Script) -> Non
 
 @with_each_spec
 def test_a_conversion_frees_the_old_shards_and_changes_no_bit(comparison: Comparison, spec: str) -> None:
-    scripts = (script_of(*lines, "backward(model)", *lines[-3::2], STEP, *8 * TRAIN) for lines in (OFFLOAD, ()))
-    assert_same_bits(comparison, spec, *scripts)
+    converted = script_of(*OFFLOAD, "backward(model)", "model.double().float()", STEP, *8 * TRAIN)
+    assert_same_bits(comparison, spec, converted, script_of(*9 * TRAIN))
 
 
 @with_each_spec

@@ -53,14 +53,11 @@ def first_lines(kind: str, layout: tuple[int, ...], arguments: list[str], setup:
     return [mesh, "net = Net()", *early, f"model = {', '.join([call, *arguments])})", *late, NEW_OPTIMIZER]
 
 
-def random_script(seed: int) -> Script:
-    draw = random.Random(seed)
-    kind = draw.choice(("ddp", "hsdp", "hsdp", "shards"))
-    layout = draw.choice(LAYOUTS[kind])
+def allowed_rows(kind: str, layout: tuple[int, ...], draw: random.Random) -> list[Row]:
     rows = [row for name, row in (DDP if kind == "ddp" else FSDP).items() if name in installed_names()]
     rows += 2 * (HABITS if kind == "ddp" else HABITS + HABITS_OF_FSDP)
     if kind == "shards":
-        # With --shards, the guide allows this call only for plain accumulation. So no random line may come between.
+        # The guide allows `set_requires_all_reduce` only for plain accumulation, so no random line may come between.
         rows = [
             r._replace(source=r.source.replace("\n", "; ")) if "requires_all_reduce" in r.source else r for r in rows
         ]
@@ -69,9 +66,17 @@ def random_script(seed: int) -> Script:
     if draw.random() < 0.7:  # Most scripts must reach a plan.
         rows = [row for row in rows if row.automatic == PLAN]
     elif kind != "ddp":
-        # With --shards, this call would change how often a hook runs.
+        # With --shards, `set_requires_all_reduce` would change how often a hook runs.
         rows = [row for row in rows if kind != "shards" or "requires_all_reduce" not in row.source]
         rows.append(Row(SETUP, "net.head.weight.grad_dtype = net.head.bias.grad_dtype = torch.float64"))
+    return rows
+
+
+def random_script(seed: int) -> Script:
+    draw = random.Random(seed)
+    kind = draw.choice(("ddp", "hsdp", "hsdp", "shards"))
+    layout = draw.choice(LAYOUTS[kind])
+    rows = allowed_rows(kind, layout, draw)
 
     def draw_lines(place: str, counts: tuple[int, ...]) -> list[str]:
         units = draw.choice(("model", "model", "model.hidden", "model.head")), draw.choice(("embed", "hidden", "norm"))
