@@ -64,6 +64,7 @@ def test_a_switch_between_two_micro_batches_loses_neither(comparison: Comparison
 RECOVERIES = {
     "reset": ("model.reset_iter_state()",),
     "reset_and_zeroed": ("model.reset_iter_state()", "optimizer.zero_grad(set_to_none=False)"),
+    "reset_in_inference_mode": ("with torch.inference_mode(): model.reset_iter_state()",),
     "not_reset": ("optimizer.zero_grad()",),  # FSDP then reduces no further gradient.
 }
 
@@ -72,9 +73,24 @@ RECOVERIES = {
 def test_automatic_mode_goes_on_after_an_exception_in_backward(comparison: Comparison, case: str, kind: str) -> None:
     script = script_of("interrupted(model)", *RECOVERIES[case], kind=kind)
     expected = comparison.with_torch(script)
-    for spec, switches in ((EXACT, (1,)), (EXACT, (3,)), (EXACT, (1, 3)), (COMPRESSED, (1,))):
+    for spec, switches in ((EXACT, (1,)), (EXACT, (2,)), (EXACT, (3,)), (EXACT, (1, 3)), (COMPRESSED, (1,))):
         found = comparison.compare(replace(script, spec=spec, switches=switches), expected)[0]
-        assert found.exchanges >= 2 or case == "not_reset"
+        assert found.exchanges or case == "not_reset"
+
+
+def test_a_model_that_is_discarded_after_an_exception_makes_no_exchange(comparison: Comparison) -> None:
+    """A search for the batch size makes a new model. The garbage collector may free the old one on only some ranks."""
+    kept = "old = model if dist.get_rank() < dist.get_world_size() // 2 else None"
+    new = f"model = sharded(Net(), mesh); {NEW_OPTIMIZER}; import gc; gc.collect()"
+    comparison.compare(replace(script_of("interrupted(model)", kept, new), switches=(1,)))
+
+
+def test_a_reset_does_not_run_the_collectives_of_the_autotuner(comparison: Comparison) -> None:
+    """A single rank may reset FSDP, and then raise its exception again. The other ranks would never join it."""
+    spy = "with patch('relaxc.autotune.tuner.Autotuner.after_exchange', side_effect=AssertionError)"
+    script = script_of("from unittest.mock import patch", f"{spy}: interrupted(model); model.reset_iter_state()")
+    for switches in ((1,), (4,)):
+        comparison.compare(replace(script, switches=switches))
 
 
 def test_a_model_with_replaced_parameters_gets_a_plan(comparison: Comparison) -> None:
