@@ -55,6 +55,8 @@ class Comparison:
             raise Fault(f"relaxc raises {failed[0].code or 'an error without a code'}", failed[0].error)
         distance = max(np.abs(a.weights - b.weights).max() for a, b in zip(found, expected, strict=True))
         if script.spec == EXACT and not distance <= TOLERANCE:
+            if not are_equal(expected) and any("the plan restarts" in line for line in found[0].log):
+                raise Refusal("torch's replicas differ, as after join(), and a new optimizer makes them equal")
             raise Fault("the weights differ from torch's", f"by {distance:.2g}\n" + "\n".join(found[0].log))
         if script.spec == COMPRESSED and are_equal(expected) and not are_equal(found):
             raise Fault("the replicas differ", "\n".join(found[0].log))

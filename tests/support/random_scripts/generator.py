@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Iterator
 from dataclasses import replace
 
 import torch
@@ -72,6 +73,16 @@ def allowed_rows(kind: str, layout: tuple[int, ...], draw: random.Random) -> lis
     return rows
 
 
+def without_loads_during_prefetch(lines: list[str]) -> Iterator[str]:
+    """Leave out the loads before a step's last pass, in which torch may use a frozen layer's old weights."""
+    is_last_backward = True
+    for line in lines:
+        if "set_is_last_backward" in line:
+            is_last_backward = "True" in line
+        if is_last_backward or not line.startswith("reload"):
+            yield line
+
+
 def random_script(seed: int) -> Script:
     draw = random.Random(seed)
     kind = draw.choice(("ddp", "hsdp", "hsdp", "shards"))
@@ -92,6 +103,8 @@ def random_script(seed: int) -> Script:
         arguments["find_unused_parameters"] = "find_unused_parameters=True"
     start = first_lines(kind, layout, list(arguments.values()), draw_lines(SETUP, (0, 1, 2)))
     lines = [*start, *lines, "backward(model)", STEP]
+    if "embed.requires_grad_(False)" in "".join(lines):
+        lines = list(without_loads_during_prefetch(lines))
     script = Script(kind, layout, tuple(lines), draw.choice(NAMED_SPECS), uses_two_hosts=draw.random() < 0.5)
     if draw.random() < 0.35:
         return script
