@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 from fuzzing.stages import Fault, Refusal
 from pool import Pool, WorkerError
@@ -13,6 +15,8 @@ TOLERANCE = 1e-6
 MAX_RANKS = 4
 MAX_ATTEMPTS = 8
 """A random line may be invalid under plain torch too. Such lines are removed, with at most this many attempts."""
+SCRIPTS_PER_POOL = 25
+"""torch's caches keep the process groups of earlier scripts, whose idle threads slow all later scripts."""
 
 
 class Comparison:
@@ -20,6 +24,7 @@ class Comparison:
 
     def __init__(self, device: str = "cpu") -> None:
         self._device, self._plain, self._patched = device, Pool(), Pool()
+        self._checks = itertools.count(1)
         self.scripts_with_plan = 0
         """The number of scripts that have passed `check`, and have trained with a plan."""
 
@@ -33,6 +38,8 @@ class Comparison:
 
     def check(self, script: Script) -> None:
         """Raise Fault if relaxc changes what the script does, and Refusal if a named spec raises an error code."""
+        if next(self._checks) % SCRIPTS_PER_POOL == 0:
+            self.close()  # A pool starts new workers when it needs them.
         for _ in range(MAX_ATTEMPTS):
             try:
                 expected = self.with_torch(script)
@@ -41,6 +48,8 @@ class Comparison:
             if not (failed := [outcome.line for outcome in expected if outcome.error]):
                 self.scripts_with_plan += self.compare(script, expected)[0].exchanges > 0
                 return
+            if min(failed) == len(script.lines) - 2:
+                raise Refusal("torch fails in the last backward pass")
             script = script.without(min(failed))
         raise Refusal("torch raises too many errors")
 
