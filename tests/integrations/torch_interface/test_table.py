@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from cases import all_cases
 from fuzzing.stages import Refusal
-from random_scripts.comparison import Comparison
+from random_scripts.comparison import Comparison, are_equal
 from random_scripts.generator import STEP, first_lines
 from random_scripts.interface import ARGUMENT, CALL, DDP, PASSES, PLAN, SETUP, TABLE, installed_names
 from random_scripts.script import Script
@@ -44,3 +44,9 @@ def test_a_row_says_what_relaxc_does(comparison: Comparison, name: str) -> None:
     else:
         with pytest.raises(Refusal, match=row.named):
             comparison.compare(script, expected)
+
+
+def test_torchs_delayed_all_reduce_gives_the_same_weights_in_each_run(comparison: Comparison) -> None:
+    script = script_of("DDP(delay_all_reduce_named_params)")
+    script = replace(script, lines=script.lines + 300 * ("backward(model)", STEP))
+    assert are_equal([*comparison.with_torch(script), *comparison.with_torch(script)])
