@@ -10,22 +10,10 @@ from typing import Any
 import torch
 
 from relaxc.base.torch_compat.tensors import tree_flatten, tree_map, tree_map_only
-from relaxc.comm.collectives import broadcast, broadcast_object
-from relaxc.comm.process_groups import ProcessGroups
 from relaxc.model.parameters import is_plain
 from relaxc.model.training_objects import parameters_of
 from relaxc.worker.state.in_optimizer import KEY, without_restart
 from relaxc.worker.state.sharding import is_unwrapped, unwrap, wrap
-
-
-def broadcast_state(state: dict[Any, Any], rank: int, groups: ProcessGroups) -> dict[Any, Any]:
-    """Return the nested `state` of worker `rank`, with its DTensors unwrapped. Collective."""
-    state = tree_map(unwrap, state)
-    structure = broadcast_object(without_data(state), rank, groups)
-    if groups.rank != rank:
-        state = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
-    broadcast(plain_tensors(state), rank, groups)
-    return state
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> None:
