@@ -6,6 +6,7 @@ import math
 from typing import Any
 
 import pytest
+import torch
 from operands import operands
 
 from relaxc.plan.manifest import (
@@ -22,7 +23,14 @@ from relaxc.plan.manifest import (
 from relaxc.plan.random_numbers import geometric
 from relaxc.plan.schedule.control_flow import Control, IterationControl, LazyScalars
 from relaxc.plan.schedule.routes import PeerSchedule
-from relaxc.worker.execution.lockstep_group import LockstepGroup, WorkerPlace, flatten, restore, take_snapshot
+from relaxc.worker.execution.lockstep_group import (
+    GroupSettings,
+    LockstepGroup,
+    WorkerPlace,
+    flatten,
+    restore,
+    take_snapshot,
+)
 
 SEED = 99
 
@@ -166,7 +174,7 @@ def number(name: str, initial: Any) -> StatePlan:
 
 def run(group: LockstepGroup, count: int) -> None:
     for _ in range(count):
-        group.choose_path()
+        group.choose_path({})
         group.freeze_hyperparameters()
         group.commit()
 
@@ -212,6 +220,37 @@ def test_a_delayed_block_reads_the_scalars_of_its_start() -> None:
     assert len(group.captured_scalars) == 2, "the scalars of applied exchanges must be dropped"
 
 
+def test_only_groups_with_equal_inputs_share_their_scalars() -> None:
+    plan = program(states=(number("x", 0.0),), settings={"lr": "lr"})
+    optimizer = torch.optim.SGD([{"params": [torch.zeros(1)], "lr": rate} for rate in (0.1, 0.2)])
+    groups = [LockstepGroup(plan, (), GroupSettings(optimizer, n), WorkerPlace(0, 1, SEED)) for n in (0, 0, 1, 0, 0)]
+    groups[3].scalars["x"], groups[4].t, shared = -0.0, 1, {}
+    for group in groups:
+        group.choose_path(shared)
+    assert [group.kernel_scalars is groups[0].kernel_scalars for group in groups] == [True, True, False, False, False]
+    assert [group.values["lr"] for group in groups] == [0.1, 0.1, 0.2, 0.1, 0.1]
+
+
+def test_groups_share_no_captured_scalar() -> None:
+    plan, shared = capturing(), {}
+    groups = [LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED)) for _ in range(2)]
+    for group, captured in zip(groups, (5.0, 7.0), strict=True):
+        run(group, 2)
+        group.captured_scalars[1, 0]["late.a"] = captured
+        group.choose_path(shared)
+    assert [group.values["late.a"] for group in groups] == [5.0, 7.0]
+
+
+def test_each_group_has_the_self_weight_of_its_own_round() -> None:
+    self_weights = {"own": (["shuffled", [["star", []]]], 1)}
+    plan, shared = program(control=(every(1.0),), paths=(path((True,)),), self_weights=self_weights), {}
+    groups = [LockstepGroup(plan, (), None, WorkerPlace(0, 4, SEED)) for _ in range(16)]
+    for round, group in enumerate(groups):
+        group.control.counts.runs[1] = round
+        group.choose_path(shared)
+    assert {group.values["own"] for group in groups} == {0.25, 0.75}
+
+
 def test_control_resumes_from_a_snapshot() -> None:
     plan = capturing()
     straight, other = (LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED)) for _ in range(2))
@@ -238,7 +277,7 @@ def test_each_exchange_in_flight_has_its_own_saved_value() -> None:
     group = LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED))
     written, read = [], []
     for _ in range(12):
-        group.choose_path()
+        group.choose_path({})
         if group.flow.predicate_values[0]:
             written.append(group.buffer_version(Operand.saved(0), delayed=False))
         if group.flow.predicate_values[1]:
