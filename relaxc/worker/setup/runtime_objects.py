@@ -53,7 +53,7 @@ def make_engine(
         channel,
         rank,
         workers,
-        checked.compiled.seed,
+        checked.manifest.seed,
         kernels.library,
         failures,
         tolerates_failures,

@@ -200,7 +200,7 @@ def with_an_unknown_scaler(_rank: int, _workers: int) -> None:
     optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.1), torch.amp.GradScaler("cpu")
     relaxed = loops.plan(spec).attach(model, optimizer)
     relaxed.load_state_dict(state)
-    assert relaxed._worker.follows_all_steps
+    assert relaxed._worker.needs_every_step
     scaler.scale(model(TOKENS).sum()).backward()
     loops.refused("RX0432", lambda: scaler.step(optimizer))
     relaxed.detach()
