@@ -17,6 +17,7 @@ from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts_as_workers import Placement
+from relaxc.plan.schedule.mean_bytes import all_reduce_bytes
 from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds
 
 
@@ -36,12 +37,8 @@ class ReplicaLayout:
     """The host of each replica."""
 
     def torch_bytes(self, gradient_bytes: int) -> float:
-        """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
-
-        Gloo's ring runs through all replicas. NCCL first reduces within each host, so a host counts as one worker.
-        """
-        workers = self.hosts if self.has_nccl else self.replicas
-        return 2 * (workers - 1) / workers * self.shards * gradient_bytes
+        """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard."""
+        return all_reduce_bytes(self.shards * gradient_bytes, self.replicas, self.hosts, self.has_nccl)
 
 
 def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 
 from relaxc.base.log import logger
 from relaxc.model.parameters import is_first_process
-from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.worker.attach_results import ConnectedPlan, Connection, ScheduledPlan
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 
@@ -79,8 +78,7 @@ class RunMetrics:
         stats = stats_of(scheduled, connection, self._steps)
         stats["control_bytes"] = control.bytes_sent
         stats["control_seconds"] = control.exposed_seconds
-        per_all_reduce = ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
-        stats["ddp_bytes"] = self._ddp_all_reduces * per_all_reduce
+        stats["ddp_bytes"] = self._ddp_all_reduces * scheduled.ddp_bytes
         if scheduled.hosts.count > 1 or "host_bytes" in self._earlier:
             stats["host_bytes"] = host_bytes(stats, scheduled, connection)
         stats["bytes_sent"] += control.bytes_sent
@@ -116,7 +114,7 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connecti
     worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # of the whole host
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
     of_leader = 0 if connection.host is None else connection.host.leader_bytes
-    return round(worker_bytes * scheduled.host_factor + control + of_leader)
+    return round(worker_bytes * scheduled.host_factors[connection.transport.name] + control + of_leader)
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:

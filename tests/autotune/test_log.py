@@ -270,8 +270,9 @@ def test_the_summary_has_the_bytes_of_a_short_run_that_ends_early(pool: Pool, fa
     assert family == "asynchronous" or before == pytest.approx(counted, rel=0.15)
 
 
-def test_under_nccl_a_host_counts_as_one_worker_of_ddp() -> None:
+def test_the_summary_counts_nccls_tree_only_on_two_large_hosts() -> None:
     assert [ReplicaLayout(16, 2, 1, has_nccl).torch_bytes(800) for has_nccl in (True, False)] == [800, 1500]
+    assert [ReplicaLayout(2 * hosts, hosts, 1, True).torch_bytes(800) for hosts in (2, 4)] == [1200, 1400]
 
 
 def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:

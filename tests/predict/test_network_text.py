@@ -26,13 +26,13 @@ from relaxc.predict.network_text import describe_network, parse_network
 def test_rates_and_times(text: str, fixed: float, each: float) -> None:
     network = parse_network(text)
     assert (network.link.fixed, 8 / network.rate) == pytest.approx((fixed, each))
-    assert 1.05 * each < network.link.each < 1.1 * each, "TCP's headers take a part of the rate"
+    assert 1.05 * each < network.link.seconds_per_byte < 1.1 * each, "TCP's headers take a part of the rate"
     assert (network.per_host, network.inner) == (1, None)
 
 
 def test_hosts() -> None:
     network = parse_network("10 Gbit/s, 50us, per_host=4, inner=80Gbps")
-    assert network.cost(within_host=True).each == pytest.approx(1e-10)
+    assert network.cost(within_host=True).seconds_per_byte == pytest.approx(1e-10)
     assert network.cost(within_host=False) == network.link
     assert describe_network(network) == "10 Gbit/s, 50 us, 4 per host"
 
@@ -77,7 +77,7 @@ def test_lost_packets_limit_a_connection() -> None:
     network = parse_network("200Mbps, 25ms, 0.02%")
     seconds = 0.05 / (1.22 / 0.0002**0.5 * 1448)
     assert network.of_one_rank(shards=1, connections=1).link == LinearCost(0.025, pytest.approx(seconds))
-    assert network.of_one_rank(shards=1, connections=4).link.each == pytest.approx(seconds / 4)
+    assert network.of_one_rank(shards=1, connections=4).link.seconds_per_byte == pytest.approx(seconds / 4)
     assert network.of_one_rank(shards=1, connections=16).rate == pytest.approx(200e6)
     assert describe_network(network) == "200 Mbit/s, 25 ms, 0.02 % loss"
 

@@ -186,7 +186,8 @@ class Forecast:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
         network = self._of_one_process(network)
-        processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._slices))
+        kernel = LinearCost(processor.kernel.fixed, processor.kernel.seconds_per_byte / self._slices)
+        processor = replace(processor, kernel=kernel)
         if self._hosts_are_workers:
             profile = with_host_mean(profile, network)
             network = replace(self._with_forwarding(network), per_host=1)
@@ -207,29 +208,28 @@ class Forecast:
     def _of_one_process(self, network: Network) -> Network:
         """Return the network as the simulated process sees it. On a CPU, `Processor.message` limits Gloo's rate."""
         profile = self._profile
-        network = replace(
-            with_assumed_nvlink(network, profile, self._hosts), has_nccl_ring=self._has_nccl_ring(network)
-        )
+        network = replace(with_assumed_nvlink(network, profile, self._hosts), has_nccl=self.uses_nccl(network))
         network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
-        if profile.device != "cuda" or network.has_nccl_ring:
+        if profile.device != "cuda" or network.has_nccl:
             return network
-        return replace(network, link=replace(network.link, each=max(network.link.each, 1 / GLOO_RATE / self._slices)))
+        seconds_per_byte = max(network.link.seconds_per_byte, 1 / GLOO_RATE / self._slices)
+        return replace(network, link=LinearCost(network.link.fixed, seconds_per_byte))
 
     def _with_forwarding(self, network: Network) -> Network:
         """Add the cost at which a host's leader passes the results on. A plan with host slices has no leader."""
         if self.manifest.only_compresses_gradients:
             return network
         if network.inner is None or network.offload is not None:
-            each = 1 / GLOO_RATE
-        elif network.has_nccl_ring:
-            each = max(network.inner.each, 1 / NCCL_SEND_RATE)
+            seconds_per_byte = 1 / GLOO_RATE
+        elif network.has_nccl:
+            seconds_per_byte = max(network.inner.seconds_per_byte, 1 / NCCL_SEND_RATE)
         elif self._profile.device == "cuda":
-            return replace(network, broadcast=LinearCost(NCCL_CALL_SECONDS, network.inner.each))
+            return replace(network, broadcast=LinearCost(NCCL_CALL_SECONDS, network.inner.seconds_per_byte))
         else:
-            each = network.inner.each
-        return replace(network, forwarding=LinearCost(0.0, (network.per_host - 1) * each))
+            seconds_per_byte = network.inner.seconds_per_byte
+        return replace(network, forwarding=LinearCost(0.0, (network.per_host - 1) * seconds_per_byte))
 
-    def _has_nccl_ring(self, network: Network) -> bool:
+    def uses_nccl(self, network: Network) -> bool:
         """Whether NCCL would run the all-reduces. The plan without any relaxation stands for torch's own DDP."""
         manifest = self.manifest
         if self._profile.device != "cuda":
@@ -263,7 +263,7 @@ def with_host_mean(profile: Profile, network: Network) -> Profile:
     parameters, times = parameters_of(profile), list(profile.parameters)
     end = 0.0
     for ready, index in sorted((_ready(profile, [index]), index) for index in range(len(times))):
-        end = max(end, ready) + network.inner.each * ddp_bytes([parameters[index]], network.per_host)
+        end = max(end, ready) + network.inner.seconds_per_byte * ddp_bytes([parameters[index]], network.per_host)
         times[index] = replace(times[index], ready=end)
     return replace(profile, backward=max(profile.backward, end), parameters=tuple(times))
 

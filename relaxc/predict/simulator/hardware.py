@@ -236,7 +236,7 @@ class Links:
         self.network = network
         self._workers = workers
         self._message = message
-        rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
+        rate = network.rate if network.link.seconds_per_byte else DEFAULT_BANDWIDTH
         self.window = window_bytes(rate, network.cost(workers <= network.per_host).fixed)
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
@@ -257,7 +257,7 @@ class Links:
     def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
         """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other hosts."""
         cost = self.network.cost(run.within_host)
-        return cost.fixed, cost.each * sum(run.sizes) * (1 if run.within_host else sharing)
+        return cost.fixed, cost.seconds_per_byte * sum(run.sizes) * (1 if run.within_host else sharing)
 
     def send(self, run: MessageRun, sharing: float, exchange_start: float) -> None:
         """Send as soon as the link is free.
@@ -301,7 +301,7 @@ class Links:
             yield self._simulator.at(start)
             yield Compute(seconds, "", "wire")
 
-        if seconds := self._message.fixed * len(sizes) + self._message.each * sum(sizes):
+        if seconds := self._message.fixed * len(sizes) + self._message.seconds_per_byte * sum(sizes):
             self._simulator.start(thread())
 
     def all_reduce(self, count: int, bucket: int) -> SimulatedEvent:
@@ -309,10 +309,10 @@ class Links:
         cost = all_reduce_cost(self.network, self._workers)
         start = max(self._simulator.now, self._out_free[False])
         end_if_alone = max(self._simulator.now, self._all_reduce_ends[0]) + cost.at(count)
-        end = self._out_free[False] = max(end_if_alone, start + cost.each * count)
+        end = self._out_free[False] = max(end_if_alone, start + cost.seconds_per_byte * count)
         self._all_reduce_ends = self._all_reduce_ends[1], end
         # The ring alternates between sending and waiting. The timeline has the sum of each.
-        sent = start + cost.each * count * ring_utilization(self.network, self._workers)
+        sent = start + cost.seconds_per_byte * count * ring_utilization(self.network, self._workers)
         self._simulator.spans.append(Activity("link", start, sent, f"all-reduce of {count} bytes", bucket))
         self._simulator.spans.append(Activity("latency", sent, end, "latency", bucket))
         self._copy(start, [count // self._workers] * 4 * (self._workers - 1))  # both ends of each step of the ring

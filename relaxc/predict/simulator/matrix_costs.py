@@ -11,22 +11,30 @@ from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES, THIN_RATIO, batches_of, is_batched
-from relaxc.predict.network import LinearCost
+
+
+@dataclass(frozen=True)
+class OperationCost:
+    fixed: float
+    seconds_per_operation: float
+
+    def at(self, operations: float) -> float:
+        return self.fixed + self.seconds_per_operation * operations
 
 
 @dataclass(frozen=True)
 class MatrixCosts:
     """The costs of torch's calls for one matrix or one batch in f32, in seconds."""
 
-    call: LinearCost
-    """Each call, by the elements of its arguments and of its result. The other costs are added to this one."""
-    product: LinearCost
+    call: OperationCost
+    """Each call, with one operation per element of its arguments and its result. The other costs come on top."""
+    product: OperationCost
     """A product, by its floating-point operations."""
-    qr: LinearCost
+    qr: OperationCost
     """`orthonormal`, by the operations of a Householder QR decomposition that forms Q."""
-    svd: LinearCost
+    svd: OperationCost
     """`singular`, by the operations of a thin SVD."""
-    cholesky: LinearCost | None = None
+    cholesky: OperationCost | None = None
     """A pass of Cholesky QR on a batch, by the operations of its triangular solve. It is None for a CPU."""
 
     @property
@@ -64,14 +72,17 @@ class MatrixCosts:
 
 
 CPU_MATRICES = MatrixCosts(
-    LinearCost(30e-6, 1.5e-9), LinearCost(4e-6, 1 / 80e9), LinearCost(250e-6, 1 / 8e9), LinearCost(250e-6, 1 / 30e9)
+    OperationCost(30e-6, 1.5e-9),
+    OperationCost(4e-6, 1 / 80e9),
+    OperationCost(250e-6, 1 / 8e9),
+    OperationCost(250e-6, 1 / 30e9),
 )
 """The rates are fitted to the processor time of one x86 core, for matrices of up to 768 x 3072 elements."""
 GPU_MATRICES = MatrixCosts(
-    LinearCost(20e-6, 4 / 600e9),
-    LinearCost(7e-6, 1 / 15e12),
-    LinearCost(500e-6, 1 / 200e9),
-    LinearCost(5e-3, 1 / 200e9),
-    LinearCost(600e-6, 1 / 1.5e12),
+    OperationCost(20e-6, 4 / 600e9),
+    OperationCost(7e-6, 1 / 15e12),
+    OperationCost(500e-6, 1 / 200e9),
+    OperationCost(5e-3, 1 / 200e9),
+    OperationCost(600e-6, 1 / 1.5e12),
 )
 """The rates are estimates for a recent card without TF32. A decomposition uses only a small part of a card."""

@@ -16,6 +16,7 @@ from relaxc.predict.network import LinearCost, Network
 from relaxc.predict.simulator import hardware
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import Compute, Processor, SimulatedEvent, Simulator
+from relaxc.predict.simulator.matrix_costs import OperationCost
 from relaxc.predict.simulator.timeline import Timeline, busy
 
 MILLION = 1_000_000
@@ -322,6 +323,6 @@ def test_the_products_of_matrices_take_time_by_their_operations() -> None:
     """PowerSGD has three products with 2 * rows * columns * rank operations each."""
     profile = profile_of([1])
     profile = replace(profile, parameters=(replace(profile.parameters[0], shape=(3000, 1000)),))
-    processor = replace(FREE, matrices=replace(FREE.matrices, product=LinearCost(0.0, 1e-9)))
+    processor = replace(FREE, matrices=replace(FREE.matrices, product=OperationCost(0.0, 1e-9)))
     found = predict(manifest_of("relax with powersgd { r = 10% }"), profile, network_with(0.0), 2, processor)
     assert found.iteration == near(3.0 + 3 * (2 * 3000 * 1000 * 100) * 1e-9)

@@ -13,13 +13,13 @@ from relaxc.model.profile import estimated_profile
 from relaxc.plan import matrix_functions, newton_schulz
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES
-from relaxc.predict.network import LinearCost, network_from_rates
+from relaxc.predict.network import network_from_rates
 from relaxc.predict.ranking import manifest_of
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import GPU
-from relaxc.predict.simulator.matrix_costs import MatrixCosts
+from relaxc.predict.simulator.matrix_costs import MatrixCosts, OperationCost
 
-COUNTS_OPERATIONS = MatrixCosts(call=NO_TIME, product=LinearCost(0.0, 1.0), qr=NO_TIME, svd=NO_TIME)
+COUNTS_OPERATIONS = MatrixCosts(call=NO_TIME, product=OperationCost(0.0, 1.0), qr=NO_TIME, svd=NO_TIME)
 SPEC = "algorithm a { grad = mean(newton_schulz(grad))  step }\nrelax with a"
 
 
@@ -36,6 +36,6 @@ def test_newton_schulz_costs_the_products_of_its_steps(steps: int, monkeypatch: 
 def test_a_gpu_pays_for_one_factorization_of_the_equal_shapes_in_all_buckets() -> None:
     parameters = [Parameter(n, str(n), (4096, 2048 << n % 2), "f32") for n in range(8)]
     forecast = Forecast(manifest_of("low_rank"), estimated_profile(parameters, 0.0, "cuda"), 2)
-    counts_passes = MatrixCosts(NO_TIME, NO_TIME, NO_TIME, NO_TIME, cholesky=LinearCost(1.0, 0.0))
+    counts_passes = MatrixCosts(NO_TIME, NO_TIME, NO_TIME, NO_TIME, cholesky=OperationCost(1.0, 0.0))
     step = forecast.seconds(network_from_rates(1e12), replace(GPU, matrices=counts_passes))
     assert len(forecast.schedule.buckets) > 2 and round(step) == 2 * CHOLESKY_PASSES
