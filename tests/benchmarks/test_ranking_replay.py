@@ -10,11 +10,13 @@ from benchmarks.gpu.cases import CLUSTERS
 from benchmarks.gpu.record.models import MODELS
 from benchmarks.gpu.replay.rates import LINK_LATENCY, Cluster
 from benchmarks.gpu.step_tables import best_estimate
+from benchmarks.step_time.kernels import codec_speed
 from relaxc.model.profile import estimated_profile
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import DDP
 from relaxc.predict.network_text import parse_network
-from relaxc.predict.ranking import RECOMMENDED, Target, rank
+from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, rank
+from relaxc.predict.simulator.hardware import CPU, KernelCosts
 
 CASES = [
     pytest.param(model, cluster, id=f"{model}, {cluster.name}")
@@ -41,3 +43,10 @@ def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, clus
     assert replayed[ranking.best.spec] <= 1.15 * min(replayed.values()), replayed
     if suggested := ranking.much_faster(RECOMMENDED):
         assert replayed[suggested.spec] < replayed[ranking.autotuned.spec], replayed
+
+
+def test_the_predicted_rate_of_fitted_on_a_cpu_is_the_saved_one() -> None:
+    saved = codec_speed.RESULTS.one(codec="fitted(4)")
+    codec = manifest_of("four_bits").exchanges[-1].codec
+    predicted = KernelCosts(CPU, None).coding(codec, saved["elements"])
+    assert predicted == pytest.approx((saved["encode"] + saved["decode"]) / 2, rel=0.25)

@@ -150,14 +150,14 @@ class Processor:
     matrices: MatrixCosts
     cores: int = CORES
     """With one core, computation, kernels and messages take turns."""
+    fitted_slowdown: float = 1.0
+    """The kernels of `fitted` are compute-bound, and take this many times as long as their bytes suggest."""
 
 
-CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES)
-"""The rates are fitted to the results of benchmarks/step_time/steps/processor_time.py."""
-GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES)
+CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES, fitted_slowdown=6)
+"""The rates come from steps/processor_time.py and kernels/codec_speed.py in benchmarks/step_time/."""
+GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES, fitted_slowdown=2)
 """The rates are estimates for a recent card. Messages cost the card no time."""
-FITTED_FACTOR = 2
-"""The kernels of the field `fitted` take this many times as long as the kernels of `4bit`, as measured on a CPU."""
 
 
 def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:
@@ -185,7 +185,7 @@ class KernelCosts:
 
     def coding(self, codec: CodecPlan, elements: int) -> float:
         """The cost of encoding a message, or of decoding one."""
-        factor = FITTED_FACTOR if any(field.wire.kind == "fitted" for field in codec.layout.fields) else 1
+        factor = self.processor.fitted_slowdown if any(f.wire.kind == "fitted" for f in codec.layout.fields) else 1
         return self.processor.kernel.at(factor * elements * _bytes_of_an_element(codec.layout))
 
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
