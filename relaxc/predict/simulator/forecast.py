@@ -6,6 +6,7 @@ to run in lockstep, without stragglers, so the other workers send their messages
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
@@ -36,7 +37,8 @@ from relaxc.predict.simulator.hardware import (
     processor_of,
     queued_pieces,
 )
-from relaxc.predict.simulator.programs import Programs, groups_of, periods
+from relaxc.predict.simulator.periods import periods, scalars_after_warm_up
+from relaxc.predict.simulator.programs import Programs, groups_of
 from relaxc.predict.simulator.timeline import Activity, Timeline, clip_spans, limiting_lane, while_idle
 
 WARM_UP = 3
@@ -170,7 +172,10 @@ class Forecast:
         """The processes of a host that encode and send at the same time. They are simulated as one faster process."""
         self.schedule = _schedule(encode(manifest), parameters_of(profile), count)
         self._schedules = cache(ScheduledBucket.schedule)
-        self._iterations = _simulated_iterations(manifest, count)
+        programs = {bucket.body: bucket.program for bucket in self.schedule.program_buckets}
+        self._scalars = {body: scalars_after_warm_up(program, count) for body, program in programs.items()}
+        all_periods = [period for body in programs for period in periods(programs[body], self._scalars[body])]
+        self._iterations = _simulated_iterations(manifest, all_periods)
 
     def over(self, network: Network, processor: Processor | None = None) -> Timeline:
         """Predict an iteration with all its activities."""
@@ -198,7 +203,7 @@ class Forecast:
         def make_queue() -> Queue:
             return Queue(simulator, links, costs)
 
-        groups = groups_of(self.schedule.program_buckets, self.manifest.seed, make_queue)
+        groups = groups_of(self.schedule.program_buckets, self._scalars, self.manifest.seed, make_queue)
         programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
         loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs)
         simulator.start(loop.run(iterations))
@@ -273,11 +278,12 @@ class _Iterations(NamedTuple):
     counted: int
 
 
-def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
+def _simulated_iterations(manifest: Manifest, all_periods: Sequence[int]) -> _Iterations:
     """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
-    all_periods = [period for program in manifest.programs for period in periods(program, workers)]
     delays = [control.delay or 0 for program in manifest.programs for control in program.control]
-    period = min(max(all_periods, default=1), MAX_PERIOD)
+    period = math.lcm(*all_periods)
+    if period > MAX_PERIOD:
+        period = min(max(all_periods), MAX_PERIOD)
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0
     return _Iterations(WARM_UP + max(delays, default=0) + first_period, max(period, MIN_ITERATIONS))

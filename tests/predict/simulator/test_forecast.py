@@ -168,6 +168,23 @@ def test_times_are_means_over_a_period() -> None:
     assert busy(found.spans, "link") == near(0.4)
 
 
+@pytest.mark.parametrize(
+    ("body", "exchanges"),
+    [
+        ("step every 3 { every 5 { MEAN } }", 1 / 15),
+        ("step every 4 { every staggered(4) { MEAN } }", 1 / 16),
+        ("step every 2 { MEAN every 7 { weight = mean(2 * weight) } }", 1 / 2 + 1 / 14),
+        ("step every 2 { MEAN } every 3 { weight = mean(2 * weight) }", 1 / 2 + 1 / 3),
+        ("step every where(t < 3, 1, 5) { MEAN }", 1 / 5),
+        ("step let n = where(t < 1000, 20, 7) every n { MEAN }", 1 / 7),
+        ("state n = 1 step every n { MEAN n = min(n + 1, 9) }", 1 / 9),
+    ],
+)
+def test_nested_and_changing_periods(body: str, exchanges: float) -> None:
+    manifest = manifest_of(f"algorithm a {{ {body.replace('MEAN', 'weight = mean(weight)')} }} relax with a")
+    assert predict(manifest, profile_of([MILLION]), network_with(EACH), 2).iteration == near(3.0 + 0.4 * exchanges)
+
+
 def test_every_parameter_of_a_staggered_block_is_counted_once() -> None:
     manifest = manifest_of("algorithm s() { step every staggered(4) { weight = mean(weight) } } relax with s")
     found = predict(manifest, profile_of([MILLION] * 4), network_with(EACH), 2)
