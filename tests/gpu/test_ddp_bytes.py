@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from unittest.mock import patch
 
 import gpu
 import loops
@@ -13,21 +14,23 @@ from simulated_link import simulated_link
 
 import relaxc
 from relaxc.autotune import observer
+from relaxc.plan.schedule import mean_bytes
 
 pytestmark = [gpu.only_mock_gpu, pytest.mark.mock_nccl]
 STEPS, WIDTH = 3, 256
 
 
-def train(rank: int, _workers: int, hosts: str) -> list[float]:
+def train(rank: int, _workers: int, gpus_for_tree: int) -> list[float]:
     """Return the bytes of a step per byte of the gradients: DDP's and the plan's, in the metrics and in the summary."""
-    gpu.begin_dry_run(devices=len(hosts))
     layer = torch.nn.Linear(WIDTH, WIDTH, bias=False, device=gpu.use_nccl())
     torch.nn.init.ones_(layer.weight)
-    with simulated_link(hosts, wait=0.0) as link:
+    with simulated_link("aabb", wait=0.0) as link, patch.object(mean_bytes, "GPUS_FOR_TREE", gpus_for_tree):
         model = relaxc.DistributedDataParallel(layer, spec=loops.plan("allreduce"))
         for _ in range(STEPS):
             model(torch.ones(WIDTH, device="cuda")).sum().backward()
-        (summary,) = (each.summary.as_record() for each in observer._observers.values())
+        (observed,) = observer._observers[torch.distributed.group.WORLD].values()
+        observed.summary.update()
+        summary = observed.summary.as_record()
         stats = model.relaxed.stats()
         model.relaxed.detach()
     assert rank > 0 or re.search(r"attached .* 100 % of DDP's bytes", "\n".join(link.lines)), link.lines
@@ -35,10 +38,7 @@ def train(rank: int, _workers: int, hosts: str) -> list[float]:
     return [size / STEPS / layer.weight.nbytes for size in sizes]
 
 
-@pytest.mark.parametrize(("hosts", "factor"), [("aabb", 1.5), ("aaabbb", 1.0)], ids=["ring", "tree"])
-def test_allreduce_sends_the_bytes_of_ddp(hosts: str, factor: float) -> None:
-    pool = Pool()  # A process can't leave a dry run.
-    try:
-        assert pool.run(train, len(hosts), hosts)[0] == pytest.approx([factor] * 4, rel=0.05)
-    finally:
-        pool.close()
+@pytest.mark.parametrize(("gpus_for_tree", "factor"), [(3, 1.5), (2, 1.0)], ids=["ring", "tree"])
+def test_allreduce_sends_the_bytes_of_ddp(pool: Pool, gpus_for_tree: int, factor: float) -> None:
+    """The mock GPU has only four devices, so the second case lowers the threshold of the tree."""
+    assert pool.run(train, 4, gpus_for_tree)[0] == pytest.approx([factor] * 4, rel=0.05)
