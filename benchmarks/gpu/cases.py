@@ -1,5 +1,6 @@
 """The runs that are recorded, and the clusters for which their steps are estimated."""
 
+import math
 from typing import NamedTuple
 
 from benchmarks.gpu.recording import HOSTS
@@ -9,6 +10,7 @@ from benchmarks.support.identity import AUTOMATIC
 RING = "compress=8bit, topology=ring, delay=2"
 MODEL_NAMES = {"gpt2": "GPT-2", "resnet50": "ResNet-50", "llama1b": "Llama-1B", "llama8b": "Llama-8B"}
 LONG_LATENCY = 0.025
+MIN_STEPS = 4
 
 
 class Method(NamedTuple):
@@ -29,6 +31,11 @@ class Method(NamedTuple):
         if self.is_automatic:
             return [AUTOMATIC]
         return [self.spec] if self.spec else []
+
+    @property
+    def measured_steps(self) -> int:
+        """The number of steps that count: whole periods, and at least MIN_STEPS."""
+        return self.period * math.ceil(MIN_STEPS / self.period)
 
     @property
     def is_sharded(self) -> bool:
@@ -63,10 +70,11 @@ class Case(NamedTuple):
     gpus: int
     method: str
     has_long_link: bool = False
+    hosts: int = HOSTS
 
     @property
     def name(self) -> str:
-        return f"{self.model}.{HOSTS}x{self.gpus}.{self.method}" + (".long_link" if self.has_long_link else "")
+        return f"{self.model}.{self.hosts}x{self.gpus}.{self.method}" + (".long_link" if self.has_long_link else "")
 
 
 def cases(model: str, gpus: int, *methods: str) -> list[Case]:
@@ -82,6 +90,7 @@ CASES = [
     *cases("gpt2", 2, *PLANS, *OTHER_RANKED_PLANS, "automatic"),
     *cases("gpt2", 4, "two_bits", "late_updates"),
     *cases("gpt2", 8, "two_bits"),
+    *(Case("gpt2", 8, method, hosts=1) for method in (*PLANS, *OTHER_RANKED_PLANS)),
     *cases("resnet50", 1, *BASELINES, *PLANS),
     *cases("llama1b", 1, *BASELINES, "low_rank"),
     *cases("llama1b", 2, *PLANS, *OTHER_RANKED_PLANS, "late_updates_nccl"),
@@ -92,11 +101,14 @@ CASES = [
     *cases("llama8b", 2, "two_bits", *HSDP),
 ]
 
+ONE_HOST = Cluster(RTX_4090, gpus=8, gbit=math.inf, compute=0.1, hosts=1)
 CLUSTERS = {
     "gpt2": [
         Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1),
         Cluster(RTX_4090, gpus=8, gbit=10, compute=0.1),
         Cluster(H100, gpus=8, gbit=100, compute=0.05),
+        Cluster(RTX_4090, gpus=2, gbit=10, compute=0.1, hosts=4),
+        ONE_HOST,
     ],
     "resnet50": [Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1)],
     "llama1b": [
@@ -117,5 +129,6 @@ def clusters_of(case: Case, uses_gloo: bool) -> list[Cluster]:
         cluster
         for cluster in CLUSTERS[case.model]
         if cluster.gpus == case.gpus or (cluster.gpus > case.gpus and (case.gpus > 1 or not method.spec))
+        if cluster.hosts == case.hosts or case.method in BASELINES  # A baseline makes the same calls on any cluster.
         if ignores_latency or case.has_long_link == (cluster.latency == LONG_LATENCY)
     ]

@@ -31,8 +31,7 @@ COMMON = {
     "the CPU launches a kernel; an NCCL group": microseconds(rates.LAUNCH, rates.NCCL_CALL),
     "CPU time per weight: forward; backward": microseconds(rates.FORWARD_CALL, rates.BACKWARD_CALL),
     "the CPU notices that NCCL has finished": microseconds(rates.POLL),
-    "all other work of the CPU": f"{100 * rates.PROCESSOR_FACTOR:g} % of the recorded processor time",
-    "or, as fixed times: before a kernel; before an event": microseconds(rates.BEFORE_KERNEL, rates.BEFORE_EVENT),
+    "other work of the CPU: before a kernel; before an event": microseconds(rates.BEFORE_KERNEL, rates.BEFORE_EVENT),
 }
 
 

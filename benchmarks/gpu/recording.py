@@ -3,7 +3,6 @@
 The training adds these notes to the log:
 
     step, backward, optimizer   The loop begins this part.
-    model                       The model's code runs until the next `compute`.
     blocks, goes_on             The CPU waits for an engine between these two notes.
     gloo_send EXCHANGE BUCKET LINK_BYTES LOOPBACK_BYTES PHASES
                                 Gloo may send this bucket once the next event that the loop records has completed.
@@ -18,23 +17,23 @@ from pathlib import Path
 from typing import NamedTuple
 
 HOSTS = 2
+"""The number of hosts, unless a case or a cluster has its own."""
 ALL = "-1"
 EXCHANGE_THREAD = "relaxc"
 
 
 class Call(NamedTuple):
-    """A line of the log. `seconds` is the thread's processor time since its last line. A note's `kind` is its name."""
+    """A line of the log. A note's `kind` is its name."""
 
     thread: str
-    seconds: float
     kind: str
     fields: list[str]
 
     @staticmethod
     def parse(line: str) -> "Call":
-        thread, nanoseconds, *words = line.split()
+        thread, *words = line.split()
         kind, *fields = words[1:] if words[0] == "note" else words
-        return Call(thread, 1e-9 * int(nanoseconds), kind, fields)
+        return Call(thread, kind, fields)
 
 
 class Kernel(NamedTuple):

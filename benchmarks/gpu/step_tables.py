@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from matplotlib.figure import Figure
 
-from benchmarks.gpu.cases import BASELINES, CASES, CLUSTERS, LONG_LATENCY, METHODS, MODEL_NAMES, PLANS
+from benchmarks.gpu.cases import BASELINES, CASES, CLUSTERS, LONG_LATENCY, METHODS, MODEL_NAMES, ONE_HOST, PLANS
 from benchmarks.gpu.recording import HOSTS
 from benchmarks.gpu.replay.rates import Cluster
 from benchmarks.gpu.steps import RESULTS
@@ -73,9 +73,15 @@ def synchronize() -> str:
     return by_cluster(methods, columns, "step", "step_with_synchronize")
 
 
-def processor_time() -> str:
-    names = ("step", "step_with_fixed_processor_time", "step_with_no_processor_time")
-    return by_cluster(("ddp", "powersgd_hook", *PLANS), PLOTTED, *names)
+def one_host() -> str:
+    def step(method: str) -> str:
+        return f"{cell(best_estimate('gpt2', method, ONE_HOST))} ms"
+
+    return (
+        f"For GPT-2 on one host with {ONE_HOST.gpus} {ONE_HOST.card.name} cards, we estimate a step of {step('ddp')} "
+        f"with DDP, {step('fp16_hook')} with its fp16 hook, {step('four_bits')} with `four_bits`, and {step('alone')} "
+        "without any exchange."
+    )
 
 
 def sharded() -> str:
@@ -89,9 +95,9 @@ def sharded() -> str:
 
 
 def extrapolation() -> str:
-    sizes, names = (2, 4, 8), ("step", "step_with_fixed_processor_time")
+    sizes = (2, 4, 8)
     rows = [
-        [title(model, cluster), method.label, *(cell(by_gpus.get(gpus, {}), names) for gpus in sizes)]
+        [title(model, cluster), method.label, *(cell(by_gpus.get(gpus, {})) for gpus in sizes)]
         for model, cluster in COLUMNS
         for name, method in METHODS.items()
         if len(by_gpus := estimates_by_gpus(model, name, cluster)) > 1

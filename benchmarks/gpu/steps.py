@@ -11,10 +11,10 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.gpu.cases import CASES, METHODS, Case, clusters_of
-from benchmarks.gpu.recording import HOSTS, Recording
+from benchmarks.gpu.recording import Recording
 from benchmarks.gpu.replay.counts import count
 from benchmarks.gpu.replay.rates import Cluster
-from benchmarks.gpu.replay.timeline import estimate, fixed_time
+from benchmarks.gpu.replay.timeline import estimate
 from benchmarks.support.results import Results, Row
 
 RESULTS = Results.beside(__file__)
@@ -25,8 +25,6 @@ def estimated_ms(recording: Recording, cluster: Cluster) -> Row:
     seconds = estimate(recording, cluster)._asdict() | {
         "step_with_synchronize": estimate(recording, cluster, synchronizes=True).step,
         "step_with_free_link": estimate(recording, cluster._replace(gbit=math.inf, latency=0)).step,
-        "step_with_no_processor_time": estimate(recording, cluster, processor_time=lambda _: 0.0).step,
-        "step_with_fixed_processor_time": estimate(recording, cluster, processor_time=fixed_time).step,
     }
     return {name: round(1e3 * value, 1) for name, value in seconds.items()}
 
@@ -48,7 +46,7 @@ def recorded(case: Case) -> Row:
 
     if os.environ.get("TEST_GPU") != "mock" or os.environ["TEST_NCCL"] != "mock":
         raise SystemExit(f"{case.name} can be recorded only on the mock GPU: run `make bench-gpu`")
-    os.environ["MOCK_GPU_DEVICES"] = str(HOSTS * max(each.gpus for each in CASES))  # The fork server reads it once.
+    os.environ["MOCK_GPU_DEVICES"] = str(max(c.hosts * c.gpus for c in CASES))  # The fork server reads it once.
     record(case).save(RECORDINGS / f"{case.name}.gz")
     return replayed(case)
 

@@ -27,7 +27,7 @@ FORK, JOIN = ("record main ready", "wait side ready"), ("record side done", "wai
 
 def recording_of(*lines: str, **facts: object) -> Recording:
     """Return three equal steps on 2 x 2 GPUs."""
-    return Recording("".join(f"python 0 {line}\n" for line in ("note step", *lines)) * 3, gpus=2, **facts)
+    return Recording("".join(f"python {line}\n" for line in ("note step", *lines)) * 3, gpus=2, **facts)
 
 
 def seconds(recording: Recording, synchronizes: bool = False, **cluster: float) -> float:
@@ -103,6 +103,12 @@ def test_the_bytes_of_nccl_with_eight_gpus(name: str, messages: str, is_sharded:
     assert nccl_traffic(recording.calls("nccl")[0], recording, gpus=8) == traffic
 
 
+@pytest.mark.parametrize(("hosts", "gpus", "traffic"), [(1, 8, (140, 0)), (2, 2, (80, 120)), (4, 2, (80, 140))])
+def test_the_bytes_of_nccls_ring(hosts: int, gpus: int, traffic: tuple) -> None:
+    recording = recording_of("nccl side ncclAllReduce communicator >1:80 >2:80 >3:80")
+    assert nccl_traffic(recording.calls("nccl")[0], recording, gpus, hosts) == traffic
+
+
 def test_a_collective_without_a_cost_is_refused() -> None:
     with pytest.raises(ValueError, match="no cost for ncclGather"):
         count(recording_of(HALF, "nccl side ncclGather communicator >1:8"))
@@ -119,7 +125,9 @@ def test_a_recording_serves_only_clusters_with_its_transport_and_its_kind_of_hos
     assert [each.gbit for each in clusters_of(Case("llama1b", 2, "two_bits"), uses_gloo=False)] == [10, 25]
     assert [each.gbit for each in clusters_of(Case("llama1b", 2, "two_bits", True), uses_gloo=True)] == [1]
     assert [each.gpus for each in clusters_of(Case("gpt2", 1, "two_bits"), uses_gloo=False)] == [1]
-    assert [each.gpus for each in clusters_of(Case("gpt2", 1, "ddp"), uses_gloo=False)] == [1, 8, 8]
+    assert [each.gpus for each in clusters_of(Case("gpt2", 1, "ddp"), uses_gloo=False)] == [1, 8, 8, 2, 8]
+    assert [each.hosts for each in clusters_of(Case("gpt2", 8, "two_bits", hosts=1), uses_gloo=False)] == [1]
+    assert [each.hosts for each in clusters_of(Case("gpt2", 8, "two_bits"), uses_gloo=False)] == [2, 2]
 
 
 def test_the_command_records_only_the_selected_cases_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

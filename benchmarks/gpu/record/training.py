@@ -1,6 +1,5 @@
 """Runs the training loop of a case on new processes, and returns the recording of rank 0."""
 
-import gc
 import json
 import os
 import re
@@ -21,7 +20,7 @@ from benchmarks.gpu.cases import LONG_LATENCY, METHODS, Case
 from benchmarks.gpu.record.engine_notes import note_engines
 from benchmarks.gpu.record.models import Model
 from benchmarks.gpu.record.wrappers import WRAPPERS
-from benchmarks.gpu.recording import HOSTS, Kernel, Recording
+from benchmarks.gpu.recording import Kernel, Recording
 from relaxc.attach.plan import open_plan
 from relaxc.autotune.check import CheckedWorker
 from relaxc.base.run_environment import ATTACH, SPEC
@@ -48,12 +47,14 @@ def record(case: Case) -> Recording:
     method, pool = METHODS[case.method], Pool()
     plan = compiled(method.spec) if method.spec else None
     try:
-        log = pool.run(train, HOSTS * case.gpus, case, plan and plan.folder, timeout=TIMEOUT)[0]
+        log = pool.run(train, case.hosts * case.gpus, case, plan and plan.folder, timeout=TIMEOUT)[0]
     finally:
         pool.close()
-    is_sliced = plan is not None and plan.manifest.only_compresses_gradients and not method.is_sharded
+    is_sliced = (
+        plan is not None and plan.manifest.only_compresses_gradients and not method.is_sharded and case.hosts > 1
+    )
     kernels = kernels_of(plan) if plan else {}
-    return Recording(log, case.gpus, method.period, is_sliced, method.is_sharded, kernels)
+    return Recording(log, case.gpus, method.measured_steps, is_sliced, method.is_sharded, kernels)
 
 
 def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
@@ -68,7 +69,7 @@ def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
 
 
 def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
-    """Return the log of two periods of steps, of which the second one counts. The process can't train again."""
+    """Return the log of one period of warm-up and of the measured steps. The process can't train again."""
     method = METHODS[case.method]
     hosts = "".join(str(each // case.gpus) for each in range(processes))
     os.environ.update(RELAXC_HOST=hosts[rank], LOCAL_WORLD_SIZE=str(case.gpus), GLOO_SOCKET_IFNAME="lo")
@@ -83,11 +84,17 @@ def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
         if method.is_automatic:
             stack.enter_context(simulated_link(hosts, wait=10.0 if plan else 0.0, plans=[method.spec]))
         wrapped = WRAPPERS[method.wrapper](model)
-        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        optimizer = torch.optim.AdamW(parameter_groups(model), fused=True)
         make_step = partial(step, wrapped, optimizer, torch.zeros((), device="cuda"))
         if plan and method.is_automatic:
             train_until_plan_is_kept(make_step)
-        return log_of(make_step, 2 * method.period)
+        return log_of(make_step, method.period + method.measured_steps)
+
+
+def parameter_groups(model: Model) -> list[dict[str, object]]:
+    """Return Trainer's two groups: biases and normalization layers have no weight decay."""
+    matrices, vectors = ([p for p in model.parameters() if (p.ndim > 1) == decays] for decays in (True, False))
+    return [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
 
 
 def step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, zero: torch.Tensor) -> None:
@@ -101,7 +108,6 @@ def step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, zero: torch.T
 
 
 def log_of(make_step: Callable[[], None], steps: int) -> str:
-    gc.disable()  # A full collection is rare, but would dominate the processor time of the few steps.
     for _ in range(FIRST_STEPS):
         make_step()
     gpu.take_log()

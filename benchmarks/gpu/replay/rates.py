@@ -10,10 +10,8 @@ FORWARD_CALL, BACKWARD_CALL = 30e-6, 60e-6
 """The CPU's time for the layer of one weight."""
 POLL = 70e-6
 """The time until the watchdog sees that NCCL has finished."""
-PROCESSOR_FACTOR = 0.25
-"""The fraction of the recorded processor time that a real host needs. The mock GPU and other ranks slow a recording."""
 BEFORE_KERNEL, BEFORE_EVENT = 25e-6, 6e-6
-"""Fixed times in place of that fraction. They roughly match recordings with the optimized runtime."""
+"""The CPU's time in Python and in the runtime, before it launches a kernel or uses an event."""
 
 SMALLEST_KERNEL = 3e-6
 FILLING_ELEMENTS = 1e6
@@ -53,7 +51,7 @@ CARDS = (RTX_4090, A100, H100)
 
 
 class Cluster(NamedTuple):
-    """Two hosts with `gpus` cards each, on which the forward and the backward pass take `compute` seconds."""
+    """Hosts with `gpus` cards each, on which the forward and the backward pass take `compute` seconds."""
 
     card: Card
     gpus: int
@@ -61,6 +59,7 @@ class Cluster(NamedTuple):
     compute: float
     latency: float = LINK_LATENCY
     """The link's one-way delay."""
+    hosts: int = HOSTS
 
     @property
     def link(self) -> float:
@@ -70,4 +69,5 @@ class Cluster(NamedTuple):
     @property
     def name(self) -> str:
         latency = "" if self.latency == LINK_LATENCY else f", {1e3 * self.latency:g} ms"
-        return f"{HOSTS} x {self.gpus} {self.card.name}, {self.gbit:g} Gbit/s{latency}"
+        link = f", {self.gbit:g} Gbit/s{latency}" if self.hosts > 1 else ""
+        return f"{self.hosts} x {self.gpus} {self.card.name}{link}"

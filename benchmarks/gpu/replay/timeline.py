@@ -5,7 +5,6 @@ The loop reads its loss after `backward()`, as Trainer does.
 """
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
 from typing import NamedTuple
 
 from benchmarks.gpu.recording import ALL, EXCHANGE_THREAD, Call, Recording
@@ -28,26 +27,16 @@ class Estimate(NamedTuple):
     link: float
 
 
-def recorded_time(call: Call) -> float:
-    """Return the CPU's seconds before a call. They depend on the machine of the recording, and on its load."""
-    return rates.PROCESSOR_FACTOR * call.seconds
-
-
-def fixed_time(call: Call) -> float:
-    """Like `recorded_time`, but the same for each recording."""
+def processor_seconds(call: Call) -> float:
+    """Return the assumed time that the CPU needs before a call."""
     if call.kind in ("op", "kernel", "copy"):
         return rates.BEFORE_KERNEL
     return rates.BEFORE_EVENT if call.kind in ("record", "wait") else 0.0
 
 
-def estimate(
-    recording: Recording,
-    cluster: rates.Cluster,
-    synchronizes: bool = False,
-    processor_time: Callable[[Call], float] = recorded_time,
-) -> Estimate:
+def estimate(recording: Recording, cluster: rates.Cluster, synchronizes: bool = False) -> Estimate:
     """Replay a recording. With `synchronizes`, each step ends with `torch.cuda.synchronize()`."""
-    timeline = Timeline(recording, cluster, processor_time)
+    timeline = Timeline(recording, cluster)
     for step in recording.steps[: -recording.measured]:
         timeline.replay(step, synchronizes)
     start = timeline.now
@@ -62,9 +51,9 @@ def estimate(
 class Timeline:
     """The clocks of rank 0. The method `_on_KIND` advances them by a call of this kind."""
 
-    def __init__(self, recording: Recording, cluster: rates.Cluster, processor_time: Callable[[Call], float]) -> None:
+    def __init__(self, recording: Recording, cluster: rates.Cluster) -> None:
         self.busy = Counter[str]()
-        self._recording, self._cluster, self._processor_time = recording, cluster, processor_time
+        self._recording, self._cluster = recording, cluster
         self._share = recording.gpus / cluster.gpus if recording.is_divided else 1.0
         """The size of a shard or host slice on the cluster, relative to the recorded one."""
         self._training_stream = recording.calls("compute")[0].fields[0]
@@ -90,7 +79,7 @@ class Timeline:
     def replay(self, step: list[Call], synchronizes: bool) -> None:
         for call in step:
             if not self._recording.is_of_gloo(call):
-                self._use_cpu(self._layer_call if call.kind == "compute" else self._processor_time(call))
+                self._use_cpu(self._layer_call if call.kind == "compute" else processor_seconds(call))
                 getattr(self, f"_on_{call.kind}")(call)
             elif call.kind in ("kernel", "op"):  # Their place in the log is arbitrary, so only their duration counts.
                 getattr(self, f"_on_{call.kind}")(call._replace(fields=[self._training_stream, *call.fields[1:]]))
@@ -113,9 +102,6 @@ class Timeline:
 
     def _on_optimizer(self, _call: Call) -> None:
         self._cpu = self.now
-
-    def _on_model(self, _call: Call) -> None:
-        """Do nothing. The note only separates the model's processor time from the time before it."""
 
     # --- kernels
 
@@ -158,7 +144,7 @@ class Timeline:
     def _on_nccl(self, call: Call) -> None:
         """Run a group after the communicator's previous one. So each group that crosses the link pays its latency."""
         (stream, name, communicator, *_), cluster = call.fields, self._cluster
-        traffic = nccl_traffic(call, self._recording, cluster.gpus)
+        traffic = nccl_traffic(call, self._recording, cluster.gpus, cluster.hosts)
         rate = cluster.card.channel if name == SENDS and communicator in self._across_hosts else cluster.card.bus
         within_host, link = traffic.within_host / rate, traffic.link / cluster.link
         self.busy.update(within_host=within_host, link=link)

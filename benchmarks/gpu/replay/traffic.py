@@ -24,7 +24,15 @@ def sends_of(call: Call, recording: Recording) -> tuple[list[int], list[int]]:
     return near, far
 
 
-def nccl_traffic(call: Call, recording: Recording, gpus: int) -> Traffic:
+def all_reduce_crossings(hosts: int, gpus: int) -> float:
+    """Return how often an all-reduce sends each byte over a host's link. `gpus` ranks of each host take part."""
+    if hosts == 1:
+        return 0.0
+    ranks = hosts if hosts == 2 and gpus > 2 else hosts * gpus  # NCCL's tree first reduces within each host.
+    return 2 * (ranks - 1) / ranks
+
+
+def nccl_traffic(call: Call, recording: Recording, gpus: int, hosts: int = HOSTS) -> Traffic:
     """Return the bytes of NCCL's rings and trees. The log has the mock NCCL's messages, which go to each rank."""
     name, recorded = call.fields[1], recording.gpus
     near, far = sends_of(call, recording)
@@ -36,8 +44,9 @@ def nccl_traffic(call: Call, recording: Recording, gpus: int) -> Traffic:
         within_host = for_others * recorded * per_peer if recording.is_divided else (gpus - 1) * per_peer
         return Traffic(within_host, senders * sum(far))
     if name == "ncclAllReduce":
-        within_host = 2 * for_others * size if near or recorded == 1 else 0
-        return Traffic(within_host, senders * 2 * (HOSTS - 1) / HOSTS * size if far else 0)
+        local = gpus if near or recorded == 1 else 1
+        link = senders * all_reduce_crossings(hosts, local) * size if far else 0
+        return Traffic(2 * (local - 1) / local * size, link)
     if name in ("ncclAllGather", "ncclReduceScatter"):  # A ring passes the parts of all other ranks over the link.
         return Traffic(for_others * recorded * size if near else 0, senders * sum(near + far) if far else 0)
     if name == "ncclBroadcast":  # Each rank passes the bytes on while it receives them.
