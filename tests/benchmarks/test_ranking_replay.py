@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from itertools import chain
-
 import pytest
 
 from benchmarks.gpu.cases import CLUSTERS
-from benchmarks.gpu.record.models import MODELS
 from benchmarks.gpu.replay.rates import LINK_LATENCY, Cluster
+from benchmarks.gpu.shapes import parameters_of
 from benchmarks.gpu.step_tables import best_estimate
 from benchmarks.step_time.kernels import codec_speed
+from benchmarks.step_time.predictions.other_studies import replayed_on
 from relaxc.model.profile import estimated_profile
-from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import DDP
 from relaxc.predict.network_text import parse_network
-from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, rank
+from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, predict_plan, rank
 from relaxc.predict.simulator.hardware import CPU, KernelCosts
 
 CASES = [
     pytest.param(model, cluster, id=f"{model}, {cluster.name}")
     for model in ("gpt2", "llama1b")
     for cluster in CLUSTERS[model]
-    if cluster.latency == LINK_LATENCY
+    if cluster.latency == LINK_LATENCY and cluster.hosts == 2
 ]
 
 
@@ -31,9 +29,7 @@ CASES = [
 @pytest.mark.parametrize(("model", "cluster"), CASES)
 def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, cluster: Cluster) -> None:
     """The prediction gets no rate of the card. Plans are compared by their time to a loss."""
-    weights = chain.from_iterable(MODELS[model][0])
-    parameters = [Parameter(n, str(n), each.shape, "f32", roles=each.roles) for n, each in enumerate(weights)]
-    profile = estimated_profile(parameters, best_estimate(model, "alone", cluster)["step"] / 1e3, "cuda")
+    profile = estimated_profile(parameters_of(model), best_estimate(model, "alone", cluster)["step"] / 1e3, "cuda")
     network = parse_network(f"{cluster.gbit}Gbps, {1e6 * cluster.latency:g}us, per_host={cluster.gpus}")
     ranking = rank(Target(profile, network, 2 * cluster.gpus))
     replayed = {
@@ -43,6 +39,13 @@ def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, clus
     assert replayed[ranking.best.spec] <= 1.15 * min(replayed.values()), replayed
     if suggested := ranking.much_faster(RECOMMENDED):
         assert replayed[suggested.spec] < replayed[ranking.autotuned.spec], replayed
+
+
+@pytest.mark.parametrize("model", CLUSTERS)
+def test_ddps_predicted_step_is_within_a_tenth_of_the_replay(model: str) -> None:
+    for cluster in CLUSTERS[model]:
+        name, target, seconds = replayed_on(model, cluster)
+        assert predict_plan(DDP, manifest_of(DDP), target).step == pytest.approx(seconds[DDP], rel=0.1), name
 
 
 def test_the_predicted_rate_of_fitted_on_a_cpu_is_the_saved_one() -> None:
