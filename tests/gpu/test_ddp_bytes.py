@@ -28,13 +28,14 @@ def train(rank: int, _workers: int, gpus_for_tree: int) -> list[float]:
         model = relaxc.DistributedDataParallel(layer, spec=loops.plan("allreduce"))
         for _ in range(STEPS):
             model(torch.ones(WIDTH, device="cuda")).sum().backward()
+            metrics = model.relaxed.metrics()  # Only the first interval has the bytes of the attach.
         (observed,) = observer._observers[torch.distributed.group.WORLD].values()
         observed.summary.update()
         summary = observed.summary.as_record()
         stats = model.relaxed.stats()
         model.relaxed.detach()
     assert rank > 0 or re.search(r"attached .* 100 % of DDP's bytes", "\n".join(link.lines)), link.lines
-    sizes = stats["ddp_bytes"], stats["host_bytes"], summary.torch_bytes, summary.bytes
+    sizes = stats["ddp_bytes"], STEPS * metrics["host_bytes"], summary.torch_bytes, summary.bytes
     return [size / STEPS / layer.weight.nbytes for size in sizes]
 
 
