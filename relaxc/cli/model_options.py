@@ -47,7 +47,7 @@ def load_model(option: str) -> nn.Module:
         help = "check that it can be imported and called without arguments"
         raise ModelError("RX0420", f"{option} failed: {describe(error)}", help) from error
     if not isinstance(model, torch.nn.Module):
-        message = f"{option} gives a {type(model).__name__}, not a torch.nn.Module"
+        message = f"{option} gives an object of type {type(model).__name__}, not a torch.nn.Module"
         raise ModelError("RX0420", message, "return the model")
     return model
 

@@ -281,7 +281,7 @@ def _refuse_layout(name: str, tensor: torch.Tensor) -> None:
     if not is_plain(tensor):
         raise ModelError(
             "RX0463",
-            f"the trained parameter {name} is a {type(tensor).__name__}, whose elements no kernel can read",
+            f"the trained parameter {name} has the type {type(tensor).__name__}, whose elements no kernel can read",
             "freeze it, as QLoRA does, or train an ordinary tensor",
         )
     if tensor.dtype not in DTYPES:

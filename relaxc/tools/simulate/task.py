@@ -69,7 +69,7 @@ class SimulationTask:
     def __post_init__(self) -> None:
         model: object = self.model
         if not isinstance(model, nn.Module):
-            raise ModelError("RX0452", f"the task's `model` is a {type(model).__name__}", "pass an nn.Module")
+            raise ModelError("RX0452", f"the task's `model` has the type {type(model).__name__}", "pass an nn.Module")
         if self.max_grad_norm is not None and not self.max_grad_norm > 0:
             message = f"the task's `max_grad_norm` is {self.max_grad_norm!r}"
             raise ModelError("RX0452", message, "pass a number above 0, or None")
@@ -90,7 +90,7 @@ def load_task(option: str, workers: int, seed: int) -> SimulationTask:
         seed_generators(seed)
         task = make(workers)
     if not isinstance(task, SimulationTask):
-        raise ModelError("RX0452", f"{option} returned a {type(task).__name__}", help)
+        raise ModelError("RX0452", f"{option} returned an object of type {type(task).__name__}", help)
     return task
 
 

@@ -107,7 +107,7 @@ def test_a_plan_without_a_sample_has_no_trace(folder: Path, capsys: pytest.Captu
     [
         ("raises", "f32[4,8]", "RX0420", line("mlp().absent")),
         ("absent", "f32[4,8]", "RX0420", "has no attribute 'absent'"),
-        ("number", "f32[4,8]", "RX0420", "gives a int, not a torch.nn.Module"),
+        ("number", "f32[4,8]", "RX0420", "gives an object of type int, not a torch.nn.Module"),
         ("mlp", "users_models:no_batch", "RX0421", line("batch[1]")),
         ("mlp", "4,8", "RX0423", "'4,8' is not a sample"),
     ],
