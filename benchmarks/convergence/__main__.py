@@ -4,7 +4,7 @@ It can be stopped at any time, and continues where it stopped. It completes one 
 """
 
 from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named
-from benchmarks.convergence.specs import ONLY_ON_STRESS_TESTS, SPECS
+from benchmarks.convergence.specs import ONLY_ON_STRESS_TESTS, RING, SPECS
 from benchmarks.convergence.tasks import STRESS_TESTS, Task
 from relaxc.predict.efficiency import ALONE
 
@@ -14,6 +14,7 @@ LEFT_OUT = {
     "late_updates": ["wide", "smollm2"],
     "late_signs": ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],
     "low_rank": ["resnet18"],
+    RING: ["wide", "real", "long", "2_workers", "16_workers", "stress"],
     "bf16": ["muon", "bf16_gradients", "vocabulary", "wide", "smollm2", "bert_tiny",
              "long", "2_workers", "16_workers", "stress"],
     ALONE: ["wide", "distilgpt2", "smollm2", "resnet18", "stress"],

@@ -29,7 +29,6 @@ SPECS_ON_ALL_TASKS = (
     "relax gradients { compress = quadratic }",
     "relax gradients { delay = 1 }",
     "relax updates",
-    "compress=8bit, topology=ring, delay=2",
 )
 """These specs run on all tasks, so that relaxc can print an efficiency for them."""
 ASYNCHRONOUS = ("swarm", "swarm_8bit", "adpsgd", "async_average", "async_bytegrad")

@@ -11,7 +11,9 @@ RECOMMENDED = {
     "low_rank": "to fine-tune a large transformer at 2 Gbit/s or less; the workers' weights stay identical",
 }
 """The specs that the guides recommend for `--spec`, each with the situation that it is for."""
-SPECS = (*DEFAULT, *RECOMMENDED, "bf16", ALONE)
+RING = "compress=8bit, topology=ring, delay=2"
+"""The spec of the README."""
+SPECS = (*DEFAULT, *RECOMMENDED, RING, "bf16", ALONE)
 WITHOUT_CURES = "compress = quadratic(3)"
 """A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the stress tests."""
 PLAIN_WIDTHS = ("compress = 4bit", "compress = 3bit", "compress = 2bit")
