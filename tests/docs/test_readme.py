@@ -84,10 +84,10 @@ def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -
 def test_the_readme_shows_what_the_compiler_prints(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec, output = (re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)[0] for language in ("relax", "text"))
     assert status(["compile", spec, "-o", str(tmp_path / "plan")]) == 0
-    summary, paths = output.split("...\n")
+    summary, algorithm = output.split("...\n")
     assert set(summary.splitlines()) <= set(map(str.strip, capsys.readouterr().out.splitlines()))
-    assert status(["explain", spec, "--ir"]) == 0
-    assert f"\n{paths}path " in capsys.readouterr().out.replace("\n\n", "\n")
+    assert status(["explain", spec]) == 0
+    assert f"\n\n{algorithm}\n" in capsys.readouterr().out
 
 
 def test_the_readme_recommends_what_relaxc_specs_recommends() -> None:
