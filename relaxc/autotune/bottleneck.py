@@ -40,7 +40,7 @@ class Straggler(msgspec.Struct, frozen=True):
 
 
 class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
-    """What limits the steps of a plan. docs/how-to/run.md describes the fields."""
+    """What limits the steps of a plan. docs/reference/run-summary.md describes the fields."""
 
     limit: Literal["computation", "straggler", "network"]
     network_seconds: float
