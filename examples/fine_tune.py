@@ -86,6 +86,7 @@ class Progress(TrainerCallback):
     def __init__(self, held_out: tuple[torch.Tensor, ...], arguments: argparse.Namespace) -> None:
         self.held_out, self.arguments = held_out, arguments
         self.seconds, self.resumed = 0.0, 0.0
+        self.passes_start, self.pass_seconds = 0.0, 0.0
 
     def start_clock(self) -> None:
         if dist.is_initialized():
@@ -106,6 +107,13 @@ class Progress(TrainerCallback):
             dist.broadcast(decision, 0)
         return bool(decision)
 
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        self.passes_start = time.thread_time()
+
+    def on_pre_optimizer_step(self, *_: object, **__: object) -> None:
+        """Measure the processor time of the forward and the backward pass. On CPUs, it shows the machine's speed."""
+        self.pass_seconds = time.thread_time() - self.passes_start
+
     def on_step_end(self, _options: object, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
         model, loss = objects["model"], math.inf
         if model.device.type == "cuda":
@@ -113,6 +121,7 @@ class Progress(TrainerCallback):
         seconds = self.seconds + time.perf_counter() - self.resumed
         if state.is_world_process_zero:
             line = f"step {state.global_step}: {seconds:.2f} s, peak memory {peak_gigabytes(model.device):.2f} GB"
+            line += f", passes {self.pass_seconds:.3f} CPU s"
             if self.evaluates(state):
                 loss = mean_loss(model, self.held_out)
                 line += f", held-out loss {loss:.4f}"

@@ -15,7 +15,7 @@ from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "fine_tune.py"
-LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
+LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB, passes ([\d.]+) CPU s(?:, held-out loss (\S+))?")
 HOOKS = {FP16_HOOK: "fp16", POWERSGD: "powersgd"}
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -34,16 +34,19 @@ class Step(NamedTuple):
     seconds: float
     peak_gigabytes: float
     loss: float | None
+    pass_seconds: float = 0.0
+    """The processor time of the training thread in the forward and the backward pass."""
 
 
 def steps_in(lines: Iterable[str]) -> Iterator[Step]:
     """Yield the steps that the example reports in these lines."""
     for line in lines:
         if found := LINE.match(line):
-            yield Step(int(found[1]), float(found[2]), float(found[3]), float(found[4]) if found[4] else None)
+            number, seconds, gigabytes, passes, loss = found.groups()
+            yield Step(int(number), float(seconds), float(gigabytes), float(loss) if loss else None, float(passes))
 
 
-def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
+def fine_tune(method: str, setting: Setting, model: str, text: Path, evaluate_every: int = 1) -> Row:
     """Train the model in the folder `model` with one of METHODS. The run writes its files beside `text`.
 
     In the result, `seconds` has the time after each step, from step 0 on. `losses` has the step and the held-out loss
@@ -57,7 +60,7 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
         sys.executable, str(EXAMPLE), model, str(text), f"--output={text.with_name('trained')}",
         f"--steps={setting.most_steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
         f"--held-out={setting.held_out}", f"--target-loss={setting.target}",
-        f"--evaluate-from={setting.evaluate_from}", "--evaluate-every=1",
+        f"--evaluate-from={setting.evaluate_from}", f"--evaluate-every={evaluate_every}",
         *([f"--hook={HOOKS[method]}"] if method in HOOKS else []),
     ]  # fmt: skip
     with linked_hosts(HOSTS, Link(setting.mbit)) as hosts:
@@ -66,6 +69,7 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
     plans = json.loads(summary.read_bytes())["plans"] if has_relaxc else []
     return {
         "seconds": [step.seconds for step in steps],
+        "pass_seconds": [step.pass_seconds for step in steps[1:]],
         "losses": [[step.number, step.loss] for step in steps if step.loss is not None],
         "megabytes": round(sent / 1e6, 2),
         "peak_gigabytes": steps[-1].peak_gigabytes,
