@@ -49,7 +49,7 @@ def test_a_plan_with_a_codec_gets_smaller_buckets_unless_the_script_gives_a_size
     assert pool.run(buckets, 2, spec, on_host, arguments) == [count] * 2
 
 
-def gradients_before_first_send(_rank: int, _workers: int, spec: str | None) -> int:
+def gradients_before_first_send(_rank: int, _workers: int, spec: str | None, finds_unused: bool = False) -> int:
     """Return how many gradients of a model of 3 MiB exist when the plan sends its first bucket."""
     module = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(LAYERS)))
     optimizer, counts, mark_ready = torch.optim.SGD(module.parameters()), [], native.Engine.mark_ready
@@ -63,7 +63,9 @@ def gradients_before_first_send(_rank: int, _workers: int, spec: str | None) -> 
         patch.dict(os.environ, LOCAL_WORLD_SIZE="1"),
         patch.object(native.Engine, "mark_ready", count_gradients),
     ):
-        model = relaxc.DistributedDataParallel(module, spec=spec and loops.plan(spec))
+        model = relaxc.DistributedDataParallel(
+            module, spec=spec and loops.plan(spec), find_unused_parameters=finds_unused
+        )
         for _ in range(16):
             counts.clear()
             model(torch.ones(256)).sum().backward()
@@ -76,9 +78,10 @@ def gradients_before_first_send(_rank: int, _workers: int, spec: str | None) -> 
 def test_a_small_model_overlaps_under_a_named_spec_as_in_automatic_mode(pool: Pool, spec: str) -> None:
     automatic, named = (pool.run(gradients_before_first_send, 2, each)[0] for each in (None, spec))
     assert named == automatic < LAYERS
+    assert pool.run(gradients_before_first_send, 2, spec, True)[0] == named, "with find_unused_parameters"
 
 
-@pytest.mark.parametrize(("size", "taken"), [(MEBIBYTE // 4, MEBIBYTE // 4), (4 * MEBIBYTE, None)])
-def test_a_small_model_takes_a_plans_size_only_if_it_is_below_ddps_first_bucket(size: int, taken: int | None) -> None:
+@pytest.mark.parametrize(("size", "taken"), [(MEBIBYTE // 4, MEBIBYTE // 4), (4 * MEBIBYTE, MEBIBYTE)])
+def test_a_small_model_takes_a_plans_size_only_if_it_is_below_ddps_first_bucket(size: int, taken: int) -> None:
     plan = SimpleNamespace(manifest=SimpleNamespace(compresses=True, compressed_bucket_bytes=size))
     assert smaller_buckets(nn.Linear(512, 1024), plan, {}) == taken
