@@ -39,7 +39,7 @@ def train(rank: int, _workers: int, gpus_for_tree: int) -> list[float]:
     return [size / STEPS / layer.weight.nbytes for size in sizes]
 
 
-@pytest.mark.parametrize(("gpus_for_tree", "factor"), [(3, 1.5), (2, 1.0)], ids=["ring", "tree"])
+@pytest.mark.parametrize(("gpus_for_tree", "factor"), [(6, 1.5), (4, 1.0)], ids=["ring", "tree"])
 def test_allreduce_sends_the_bytes_of_ddp(pool: Pool, gpus_for_tree: int, factor: float) -> None:
     """The mock GPU has only four devices, so the second case lowers the threshold of the tree."""
     assert pool.run(train, 4, gpus_for_tree)[0] == pytest.approx([factor] * 4, rel=0.05)
