@@ -37,7 +37,7 @@ from relaxc.predict.simulator.hardware import (
     processor_of,
     queued_pieces,
 )
-from relaxc.predict.simulator.periods import periods, scalars_after_warm_up
+from relaxc.predict.simulator.periods import has_changing_period, periods, scalars_after_warm_up
 from relaxc.predict.simulator.programs import Programs, groups_of
 from relaxc.predict.simulator.timeline import Activity, Timeline, clip_spans, limiting_lane, while_idle
 
@@ -284,6 +284,8 @@ def _simulated_iterations(manifest: Manifest, all_periods: Sequence[int]) -> _It
     period = math.lcm(*all_periods)
     if period > MAX_PERIOD:
         period = min(max(all_periods), MAX_PERIOD)
+    if any(map(has_changing_period, manifest.programs)):  # A period may grow beyond a short simulation.
+        period *= MAX_PERIOD // period
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0
     return _Iterations(WARM_UP + max(delays, default=0) + first_period, max(period, MIN_ITERATIONS))

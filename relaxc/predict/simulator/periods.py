@@ -16,7 +16,7 @@ UNKNOWN_SETTING = 1.0
 SAMPLED_PERIODS = 8
 """The number of mean periods of a random `every` to simulate."""
 LATE_ITERATION = 10_000
-"""If a period changes during a run, the prediction is for this iteration."""
+"""If a period changes during a run, the simulation starts at this iteration."""
 
 
 def initial_scalars(program: ProgramPlan, workers: int) -> dict[str, float]:
@@ -28,10 +28,14 @@ def initial_scalars(program: ProgramPlan, workers: int) -> dict[str, float]:
     return scalars
 
 
+def has_changing_period(program: ProgramPlan) -> bool:
+    return any(names(c.value) - {"workers"} for c in program.control if c.kind == ControlKind.EVERY)
+
+
 def scalars_after_warm_up(program: ProgramPlan, workers: int) -> dict[str, float]:
     """Return the scalars at the start of the last `phase` block, or at LATE_ITERATION if a period changes."""
     scalars = initial_scalars(program, workers)
-    if any(names(c.value) - {"workers"} for c in program.control if c.kind == ControlKind.EVERY):
+    if has_changing_period(program):
         control = Control(program.control, scalars, workers, seed=0)
         paths = {path.predicate_values: path for path in program.paths}
         for t in range(LATE_ITERATION):

@@ -178,6 +178,9 @@ def test_times_are_means_over_a_period() -> None:
         ("step every where(t < 3, 1, 5) { MEAN }", 1 / 5),
         ("step let n = where(t < 1000, 20, 7) every n { MEAN }", 1 / 7),
         ("state n = 1 step every n { MEAN n = min(n + 1, 9) }", 1 / 9),
+        ("state n = 2 step every n { MEAN n = 16 - n }", 1 / 8),
+        ("step every where(t <= 10000, 1, 8) { MEAN }", 1 / 8),
+        ("state n = 1 step phase p for 20000 { MEAN } phase q { every n { MEAN n = min(n + 1, 8) } }", 1 / 8),
     ],
 )
 def test_nested_and_changing_periods(body: str, exchanges: float) -> None:
