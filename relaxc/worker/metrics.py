@@ -114,7 +114,7 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connecti
     worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # of the whole host
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
     of_leader = 0 if connection.host is None else connection.host.leader_bytes
-    return round(worker_bytes * scheduled.host_factors[connection.transport.name] + control + of_leader)
+    return round(worker_bytes * scheduled.host_traffic_factors[connection.transport.name] + control + of_leader)
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:

@@ -9,7 +9,7 @@ from benchmarks.gpu.replay.rates import LINK_LATENCY, Cluster
 from benchmarks.gpu.shapes import parameters_of
 from benchmarks.gpu.step_tables import best_estimate
 from benchmarks.step_time.kernels import codec_speed
-from benchmarks.step_time.predictions.other_studies import replayed_on
+from benchmarks.step_time.predictions.other_studies import replay_estimates
 from relaxc.model.profile import estimated_profile
 from relaxc.predict.efficiency import DDP
 from relaxc.predict.network_text import parse_network
@@ -45,7 +45,7 @@ def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, clus
 def test_ddps_predicted_step_is_within_a_tenth_of_the_replay(model: str) -> None:
     """ResNet-50 is left out. Its profile would need a trace, since its layers' times don't follow their sizes."""
     for cluster in CLUSTERS[model]:
-        name, target, seconds = replayed_on(model, cluster)
+        name, target, seconds = replay_estimates(model, cluster)
         assert predict_plan(DDP, manifest_of(DDP), target).step == pytest.approx(seconds[DDP], rel=0.1), name
 
 

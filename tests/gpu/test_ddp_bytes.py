@@ -21,10 +21,10 @@ STEPS, WIDTH = 3, 256
 
 
 def train(rank: int, _workers: int, gpus_for_tree: int) -> list[float]:
-    """Return the bytes of a step per byte of the gradients: DDP's and the plan's, in the metrics and in the summary."""
+    """Return DDP's and the plan's bytes per step in the metrics and in the summary, divided by the gradient size."""
     layer = torch.nn.Linear(WIDTH, WIDTH, bias=False, device=gpu.use_nccl())
     torch.nn.init.ones_(layer.weight)
-    with simulated_link("aabb", wait=0.0) as link, patch.object(mean_bytes, "GPUS_FOR_TREE", gpus_for_tree):
+    with simulated_link("aabb", wait=0.0) as link, patch.object(mean_bytes, "MIN_GPUS_FOR_TREE", gpus_for_tree):
         model = relaxc.DistributedDataParallel(layer, spec=loops.plan("allreduce"))
         for _ in range(STEPS):
             model(torch.ones(WIDTH, device="cuda")).sum().backward()

@@ -24,7 +24,7 @@ def sends_of(call: Call, recording: Recording) -> tuple[list[int], list[int]]:
     return near, far
 
 
-def all_reduce_crossings(hosts: int, gpus: int) -> float:
+def link_traffic_factor(hosts: int, gpus: int) -> float:
     """Return how often an all-reduce sends each byte over a host's link. `gpus` ranks of each host take part."""
     if hosts == 1:
         return 0.0
@@ -45,7 +45,7 @@ def nccl_traffic(call: Call, recording: Recording, gpus: int, hosts: int = HOSTS
         return Traffic(within_host, senders * sum(far))
     if name == "ncclAllReduce":
         local = gpus if near or recorded == 1 else 1
-        link = senders * all_reduce_crossings(hosts, local) * size if far else 0
+        link = senders * link_traffic_factor(hosts, local) * size if far else 0
         return Traffic(2 * (local - 1) / local * size, link)
     if name in ("ncclAllGather", "ncclReduceScatter"):  # A ring passes the parts of all other ranks over the link.
         return Traffic(for_others * recorded * size if near else 0, senders * sum(near + far) if far else 0)

@@ -49,7 +49,7 @@ def emulated_gpu_steps() -> Iterator[SavedSteps]:
         yield SavedSteps(network.key, target, seconds)
 
 
-def replayed_on(model: str, cluster: Cluster) -> SavedSteps:
+def replay_estimates(model: str, cluster: Cluster) -> SavedSteps:
     """Return the estimates of benchmarks/gpu/. Of the card's rates, the target has only the intra-host bandwidth."""
     profile = estimated_profile(parameters_of(model), best_estimate(model, "alone", cluster)["step"] / 1000, "cuda")
     network = network_from_rates(1e9 * cluster.gbit, cluster.latency, cluster.gpus, inner=8 * cluster.card.bus)
@@ -59,7 +59,7 @@ def replayed_on(model: str, cluster: Cluster) -> SavedSteps:
 
 
 def replayed_steps() -> Iterator[SavedSteps]:
-    return (replayed_on(model, cluster) for model, clusters in CLUSTERS.items() for cluster in clusters)
+    return (replay_estimates(model, cluster) for model, clusters in CLUSTERS.items() for cluster in clusters)
 
 
 STUDIES = {
@@ -69,7 +69,7 @@ STUDIES = {
 }
 
 
-def compared(saved: SavedSteps) -> Row:
+def with_predictions(saved: SavedSteps) -> Row:
     predicted = {spec: rounded(predict_plan(spec, manifest_of(spec), saved.target).step) for spec in saved.seconds}
     return {"saved": saved.seconds, "predicted": predicted}
 
@@ -77,4 +77,4 @@ def compared(saved: SavedSteps) -> Row:
 def measure() -> None:
     for study, read in STUDIES.items():
         for saved in read():
-            RESULTS.measure(partial(compared, saved), *saved.seconds, study=study, setting=saved.name)
+            RESULTS.measure(partial(with_predictions, saved), *saved.seconds, study=study, setting=saved.name)

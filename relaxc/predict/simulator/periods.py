@@ -15,7 +15,7 @@ UNKNOWN_SETTING = 1.0
 """The value of each setting of the optimizer, which a prediction doesn't know. No period depends on a setting."""
 SAMPLED_PERIODS = 8
 """The number of mean periods of a random `every` to simulate."""
-LATE_ITERATION = 10_000
+STEADY_STATE_ITERATION = 10_000
 """If a period changes during a run, the simulation starts at this iteration."""
 
 
@@ -33,12 +33,12 @@ def has_changing_period(program: ProgramPlan) -> bool:
 
 
 def scalars_after_warm_up(program: ProgramPlan, workers: int) -> dict[str, float]:
-    """Return the scalars at the start of the last `phase` block, or at LATE_ITERATION if a period changes."""
+    """Return the scalars at the start of the last `phase` block, or in the steady state if a period changes."""
     scalars = initial_scalars(program, workers)
     if has_changing_period(program):
         control = Control(program.control, scalars, workers, seed=0)
         paths = {path.predicate_values: path for path in program.paths}
-        for t in range(LATE_ITERATION):
+        for t in range(STEADY_STATE_ITERATION):
             end_iteration(paths[control.evaluate(t, defer_async=True).predicate_values], scalars)
     phase_ends = [c.end or 0 for c in program.control if c.kind == ControlKind.PHASE and c.parent < 0]
     return scalars | {"t": float(max([scalars["t"], *phase_ends]))}

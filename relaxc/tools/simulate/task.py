@@ -69,7 +69,9 @@ class SimulationTask:
     def __post_init__(self) -> None:
         model: object = self.model
         if not isinstance(model, nn.Module):
-            raise ModelError("RX0452", f"the task's `model` has the type {type(model).__name__}", "pass an nn.Module")
+            raise ModelError(
+                "RX0452", f"the task's `model` is an instance of `{type(model).__name__}`", "pass an nn.Module"
+            )
         if self.max_grad_norm is not None and not self.max_grad_norm > 0:
             message = f"the task's `max_grad_norm` is {self.max_grad_norm!r}"
             raise ModelError("RX0452", message, "pass a number above 0, or None")

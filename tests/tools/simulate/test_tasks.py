@@ -214,7 +214,7 @@ def test_a_task_from_a_file_of_the_user_trains_from_the_same_weights_with_each_s
         ("raise SystemExit(0)", "RX0451", "mine:task failed: SystemExit"),
         ("del given['loss']", "RX0451", "missing 1 required keyword-only argument: 'loss'"),
         ("return model", "RX0452", "mine:task returned an object of type Linear"),
-        ("given['model'] = torch.nn.Linear", "RX0452", "`model` has the type type"),
+        ("given['model'] = torch.nn.Linear", "RX0452", "`model` is an instance of `type`"),
         ("given['max_grad_norm'] = -1", "RX0452", "`max_grad_norm` is -1"),
         ("model.requires_grad_(False)", "RX0402", "no parameter that requires a gradient"),
         ("model.rows = (row for row in range(3))", "RX0451", "copying the task's model failed"),
