@@ -88,8 +88,10 @@ def test_the_error_of_a_row_or_column_waits_for_its_next_gradient() -> None:
     np.testing.assert_allclose(exchanges.state("error").mean(0), missing.ravel(), atol=1e-4)
 
 
-def test_the_waiting_error_of_a_column_does_not_displace_the_other_columns() -> None:
-    exchanges = Exchanges("low_rank")
+@pytest.mark.parametrize(("spec", "limit"), [("relax with low_rank { compress = none }", 0.01), ("low_rank", 0.7)])
+def test_the_waiting_error_of_a_column_does_not_displace_the_other_columns(spec: str, limit: float) -> None:
+    """A displacement gives a relative error above 10. Quantization gives 0.3 to 0.5, depending on the rounding."""
+    exchanges = Exchanges(spec)
     for _ in range(4):
         exchanges.step()
     gradients = np.zeros((WORKERS, ROWS, COLUMNS), np.float32)
@@ -97,7 +99,7 @@ def test_the_waiting_error_of_a_column_does_not_displace_the_other_columns() -> 
     for _ in range(80):
         gradients *= 0.92
         mean = exchanges.mean(gradients)
-    assert np.linalg.norm(mean - gradients[0]) < 0.3 * np.linalg.norm(gradients[0])
+    assert np.linalg.norm(mean - gradients[0]) < limit * np.linalg.norm(gradients[0])
 
 
 def test_an_iteration_without_a_gradient_changes_no_state_of_low_rank() -> None:
