@@ -103,7 +103,9 @@ def whole(tensor):
 
 def penalty(model):
     """Return a loss that reaches the weights without the forward pass."""
-    return 0.01 * whole(sum(weight.square().sum() for weight in resharded(model).parameters()))
+    # torch can't add such a gradient to a weight that has fewer rows than shards.
+    weights = [weight for weight in resharded(model).parameters() if len(weight) >= dist.get_world_size()]
+    return 0.01 * whole(sum(weight.square().sum() for weight in weights))
 
 
 def chunked(model):
