@@ -357,7 +357,7 @@ def refusals(_rank: int, _workers: int, folder: Path) -> dict[str, str]:
         messages[name] = caught.value.message
     with patch.object(transformers.Trainer, "_run_epoch", lambda _self: None), pytest.raises(ModelError) as caught:
         relaxc.ElasticCallback(trainer, "host:1")
-    return messages | {f"a tested version ({transformers.__version__})": str(caught.value.help)}
+    return messages | {f"pip install transformers=={transformers.__version__}": str(caught.value.help)}
 
 
 def test_unsupported_options_and_versions_are_refused_before_the_first_step(pool: Pool, tmp_path: Path) -> None:
