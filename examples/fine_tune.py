@@ -121,7 +121,7 @@ class Progress(TrainerCallback):
         seconds = self.seconds + time.perf_counter() - self.resumed
         if state.is_world_process_zero:
             line = f"step {state.global_step}: {seconds:.2f} s, peak memory {peak_gigabytes(model.device):.2f} GB"
-            line += f", passes {self.pass_seconds:.3f} CPU s"
+            line += f", {self.pass_seconds:.3f} s of CPU time in forward and backward"
             if self.evaluates(state):
                 loss = mean_loss(model, self.held_out)
                 line += f", held-out loss {loss:.4f}"

@@ -109,7 +109,7 @@ def counts() -> str:
     rows = [
         [
             METHODS[case.method].label + (" on a long link" if case.has_long_link else ""),
-            f"{HOSTS} x {case.gpus}",
+            f"{case.hosts} x {case.gpus}",
             *(f"{row[name]:,}" for name in COUNTS),
             *(f"{row[name] / 1e6:,.0f}" for name in BYTES),
         ]

@@ -15,7 +15,7 @@ from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "fine_tune.py"
-LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB, passes ([\d.]+) CPU s(?:, held-out loss (\S+))?")
+LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB, ([\d.]+) s of CPU[^,]*(?:, held-out loss (\S+))?")
 HOOKS = {FP16_HOOK: "fp16", POWERSGD: "powersgd"}
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",

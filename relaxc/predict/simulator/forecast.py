@@ -284,7 +284,8 @@ def _simulated_iterations(manifest: Manifest, all_periods: Sequence[int]) -> _It
     period = math.lcm(*all_periods)
     if period > MAX_PERIOD:
         period = min(max(all_periods), MAX_PERIOD)
-    if any(map(has_changing_period, manifest.programs)):  # A period may grow beyond a short simulation.
+    if any(map(has_changing_period, manifest.programs)):
+        # The period may still grow, so simulate as many whole periods as MAX_PERIOD allows.
         period *= MAX_PERIOD // period
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0
