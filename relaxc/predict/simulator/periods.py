@@ -44,6 +44,13 @@ def scalars_after_warm_up(program: ProgramPlan, workers: int) -> dict[str, float
     return scalars | {"t": float(max([scalars["t"], *phase_ends]))}
 
 
+def runs_after_warm_up(program: ProgramPlan) -> dict[int, int]:
+    """Return how often each block that contains `phase` blocks has run when the last of them begins."""
+    predicates = predicates_of(program.control)
+    nested = (c for c in predicates if c.kind == ControlKind.PHASE and c.parent >= 0)
+    return {predicates[c.parent].block: c.first for c in nested}  # A later phase overwrites an earlier one.
+
+
 def end_iteration(path: PathPlan, scalars: dict[str, float]) -> None:
     """Update `t` and the states in `scalars` after an iteration that has taken `path`."""
     values = LazyScalars(path.numbers, scalars, read=lambda _: UNKNOWN_SETTING)
