@@ -127,5 +127,5 @@ def test_a_small_dev_shm_leaves_the_run_with_ddp(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("NCCL_MAX_NCHANNELS", "2")
     own_shm = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=2g tmpfs /dev/shm && exec "$@"', "sh"]
     output = output_of(start_command(*own_shm, sys.executable, str(Path(__file__).parent / "scripts" / "small_shm.py")))
-    results = re.findall(r"finished with allreduce: \S+", output)
+    results = re.findall(r"finished with allreduce: -?[\d.]+", output)  # Two ranks may print into one line.
     assert len(results) == 3 and len(set(results)) == 1 and "NCCL can't connect" in output, output
