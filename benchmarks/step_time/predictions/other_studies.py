@@ -50,7 +50,7 @@ def emulated_gpu_steps() -> Iterator[SavedSteps]:
 
 
 def replay_estimates(model: str, cluster: Cluster) -> SavedSteps:
-    """Return the estimates of benchmarks/gpu/. The prediction gets no rate of the card but its bus bandwidth."""
+    """Return the estimates of benchmarks/gpu/. The prediction uses only the card's bus bandwidth."""
     profile = estimated_profile(parameters_of(model), best_estimate(model, "alone", cluster)["step"] / 1000, "cuda")
     network = network_from_rates(1e9 * cluster.gbit, cluster.latency, cluster.gpus, inner=8 * cluster.card.bus)
     estimates = {spec: best_estimate(model, "ddp" if spec == DDP else spec, cluster) for spec in (DDP, *RECOMMENDED)}
