@@ -22,7 +22,6 @@ def dictionary_text(characters: int) -> str:
 def compile_plans() -> None:
     """Put the runtime and the kernels into the cache, so that no timed run waits for the compiler."""
     relaxc.compile("late_updates")
-    relaxc.compile("low_rank")
     build_default_plans()
 
 

@@ -47,7 +47,7 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
 
 
 def fine_tune(method: str, setting: Setting, model: str, text: Path, evaluate_every: int = 1) -> Row:
-    """Train the model in the folder `model` with one of METHODS. The run writes its files beside `text`.
+    """Train the model in the folder `model` with a method. The run writes its files beside `text`.
 
     In the result, `seconds` has the time after each step, from step 0 on. `losses` has the step and the held-out loss
     of each evaluation. `megabytes` is the traffic that host 0 has sent, with all headers.
