@@ -33,7 +33,7 @@ def has_changing_period(program: ProgramPlan) -> bool:
 
 
 def scalars_after_warm_up(program: ProgramPlan, workers: int) -> dict[str, float]:
-    """Return the scalars at the start of the last `phase` block, or in the steady state if a period changes."""
+    """Return the scalars after all phases that have a length, or in the steady state if a period changes."""
     scalars = initial_scalars(program, workers)
     if has_changing_period(program):
         control = Control(program.control, scalars, workers, seed=0)
@@ -45,10 +45,11 @@ def scalars_after_warm_up(program: ProgramPlan, workers: int) -> dict[str, float
 
 
 def runs_after_warm_up(program: ProgramPlan) -> dict[int, int]:
-    """Return how often each block that contains `phase` blocks has run when the last of them begins."""
+    """Return how often each block that contains `phase` blocks has run after all phases that have a length."""
     predicates = predicates_of(program.control)
-    nested = (c for c in predicates if c.kind == ControlKind.PHASE and c.parent >= 0)
-    return {predicates[c.parent].block: c.first for c in nested}  # A later phase overwrites an earlier one.
+    nested = [c for c in predicates if c.kind == ControlKind.PHASE and c.parent >= 0]
+    parents = {c.parent for c in nested}
+    return {predicates[n].block: max(c.end or 0 for c in nested if c.parent == n) for n in parents}
 
 
 def end_iteration(path: PathPlan, scalars: dict[str, float]) -> None:

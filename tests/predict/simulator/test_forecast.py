@@ -176,6 +176,8 @@ def test_times_are_means_over_a_period() -> None:
         ("step every 2 { MEAN every 7 { weight = mean(2 * weight) } }", 1 / 2 + 1 / 14),
         ("step every 2 { MEAN } every 3 { weight = mean(2 * weight) }", 1 / 2 + 1 / 3),
         ("step every 4 { phase p for 100 { MEAN } phase q { every 2 { MEAN } } }", 1 / 8),
+        ("step every 2 { phase p for 99 { MEAN } phase q { every 4 { MEAN } } phase p { weight += 1 } }", 1 / 8),
+        ("step every 2 { phase p for 100 { MEAN } every 4 { weight = mean(2 * weight) } }", 1 / 8),
         ("step every where(t < 3, 1, 5) { MEAN }", 1 / 5),
         ("step let n = where(t < 1000, 20, 7) every n { MEAN }", 1 / 7),
         ("state n = 1 step every n { MEAN n = min(n + 1, 9) }", 1 / 9),
