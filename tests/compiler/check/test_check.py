@@ -115,6 +115,8 @@ def test_params_in_selectors_and_clauses() -> None:
         ("staleness=2", "did you mean `delay`?"),
         ("relax with local_sgd { local_steps = 4 }", "did you mean `period`?"),
         ("topology=gossip", "write `random_pairs`"),
+        ("topology=decentralized", "write `random_pairs`"),
+        ("topology=AllReduce", "leave out `topology`"),
         ("relax gradients { compress = 4bits }", "did you mean `4bit`?"),
         ("relax gradients { compress = 4_Bit }", "did you mean `4bit`?"),
         ("relax gradients { compress = bit4 }", "did you mean `4bit`?"),
