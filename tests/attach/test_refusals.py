@@ -147,6 +147,16 @@ def test_a_plan_that_was_compiled_for_another_model(pool: Pool) -> None:
         assert "it has 0.weight f32[16, 6] where this one has 0.weight f32[8, 6]" in said
 
 
+def swapped_arguments(rank: int, workers: int) -> str:
+    model = loops.mlp()
+    return loops.refused("RX0607", lambda: loops.plan(loops.EXACT).attach(loops.sgd(model), model))
+
+
+def test_the_optimizer_in_the_place_of_the_model(pool: Pool) -> None:
+    for said in pool.run(swapped_arguments, 2):
+        assert "the model has the type SGD" in said and "attach(model, optimizer)" in said
+
+
 def over_nccl(rank: int, workers: int) -> str:
     return loops.refused("RX0625", lambda: loops.attach(loops.EXACT, loops.mlp(), transport="nccl"))
 
