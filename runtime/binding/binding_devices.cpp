@@ -33,7 +33,8 @@ LaunchPlan make_launch_plan(const std::string& symbol, unsigned threads, int64_t
 }  // namespace
 
 void define_devices(py::module_& module) {
-  static py::exception<DriverError> driver_error(module, "DriverError", PyExc_RuntimeError);
+  // A static object would drop its reference after Python has shut down. A handle has no destructor.
+  static py::handle driver_error = py::exception<DriverError>(module, "DriverError", PyExc_RuntimeError).release();
   py::register_exception_translator([](std::exception_ptr exception) {
     try {
       if (exception) std::rethrow_exception(exception);
