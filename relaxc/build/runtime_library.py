@@ -194,10 +194,21 @@ def _load(path: Path) -> ModuleType:
         module = importlib.util.module_from_spec(spec)
         loader.exec_module(module)
     except ImportError as error:
-        message = f"the runtime {path} does not load: {error}"
-        raise BuildError("RX0507", message, f"delete the folder {path.parent}, then try again") from error
+        raise load_error(path, str(error)) from error
     sys.modules[MODULE] = module
     return module
+
+
+def load_error(path: Path, reason: str) -> BuildError:
+    """Return the error RX0507 for the runtime library `path`, which doesn't load for this `reason`."""
+    is_cached = path.name == LIBRARY  # Otherwise a plan carries the library, and its folder must stay.
+    help = f"delete the folder {path.parent}" if is_cached else f"compile the plan {path.parent} again on this host"
+    if "not found (required by" in reason:  # The same compiler would build the same library again.
+        help = (
+            "the runtime comes from a newer compiler or system. Add the `lib` folder of that compiler to "
+            f"LD_LIBRARY_PATH. Or set CXX to this system's own compiler, such as /usr/bin/g++, and {help}"
+        )
+    return BuildError("RX0507", f"the runtime {path} does not load: {reason}", f"{help}. Then try again")
 
 
 class Sources:

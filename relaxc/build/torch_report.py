@@ -1,13 +1,16 @@
 """Prints facts about the installed torch as JSON, for `relaxc doctor`: `python -m relaxc.build.torch_report`.
 
 `relaxc doctor` runs this in a process of its own, since importing torch takes seconds and a broken torch may crash.
+After printing the facts, the process loads the cached runtime. So any later failure is a failure of the runtime.
 """
 
 from __future__ import annotations
 
 import json
+import sys
 
-from relaxc.build.runtime_library import find_cached_runtime, import_torch
+from relaxc.build.runtime_library import find_cached_runtime, import_torch, load_runtime
+from relaxc.errors import BuildError
 
 
 def torch_report() -> dict[str, str | bool | None]:
@@ -25,5 +28,15 @@ def torch_report() -> dict[str, str | bool | None]:
     }
 
 
+def main() -> None:
+    report = torch_report()
+    print(json.dumps(report), flush=True)
+    if report["runtime"]:
+        try:
+            load_runtime()
+        except BuildError as error:
+            sys.exit(str(error.__cause__))
+
+
 if __name__ == "__main__":
-    print(json.dumps(torch_report()))
+    main()

@@ -27,12 +27,11 @@ from relaxc.base.resources import FOLDERS, MissingResource, folder
 from relaxc.base.units import format_bytes
 from relaxc.build import cache
 from relaxc.build.compiler import INSTALL, cpu_from_system, find
-from relaxc.build.runtime_library import import_torch
+from relaxc.build.runtime_library import import_torch, load_error
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
+from relaxc.tools.hosts.hosts import why_no_hosts
 
-TUN = "/dev/net/tun"
-"""The device through which emulated hosts reach each other."""
 TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
 SELF_TEST_SECONDS = 900
@@ -132,9 +131,13 @@ def _headers() -> Finding:
 
 
 def _ask_torch() -> Mapping[str, Any] | str:
-    """Ask another process about torch: the facts of build/torch_report.py, or a line with the error."""
+    """Ask another process about torch: the facts of build/torch_report.py, or a line with the error.
+
+    The further fact `runtime_error` says why the cached runtime doesn't load, and is empty if it does.
+    """
     output, error = _run_module("relaxc.build.torch_report", TORCH_SECONDS)
-    return error or dict(json.loads(output[-1]))
+    facts = [line for line in output if line.startswith("{")]
+    return {**json.loads(facts[-1]), "runtime_error": error} if facts else error
 
 
 def _run_module(name: str, seconds: float) -> tuple[list[str], str]:
@@ -184,7 +187,10 @@ def _gpu(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
 def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
     if isinstance(torch, str):
         return
-    if torch["runtime"]:
+    if torch["runtime"] and torch["runtime_error"]:
+        error = load_error(Path(torch["runtime"]), torch["runtime_error"])
+        yield Finding("runtime", Level.MISSING, error.message, error.help or "")
+    elif torch["runtime"]:
         yield Finding("runtime", Level.OK, str(torch["runtime"]))
     else:
         detail = f"not built for torch {torch['version']} yet"
@@ -223,19 +229,7 @@ def _package(name: str, help: str) -> Finding:
 
 
 def _hosts() -> Finding:
-    """Check whether `relaxc hosts` and the demo can emulate hosts with slow links."""
-    problem = help = ""
-    if not os.access(TUN, os.R_OK | os.W_OK):
-        problem, help = f"can't open {TUN}", "run it as root; in a container, add the device and CAP_NET_ADMIN"
-    elif os.getuid() != 0 and not _may_unshare():
-        problem, help = "no user namespaces", "run it as root"
-    if problem:
-        return Finding("emulated hosts", Level.WARN, f"{problem}: `relaxc hosts` and the demo have no slow links", help)
+    """Create emulated hosts as `relaxc hosts` does, since many settings of a machine can forbid one of its steps."""
+    if error := why_no_hosts():
+        return Finding("emulated hosts", Level.WARN, f"`relaxc hosts` can't run here: {error.reason}", error.help)
     return Finding("emulated hosts", Level.OK, "network namespaces and TUN devices")
-
-
-def _may_unshare() -> bool:
-    try:
-        return subprocess.run(["unshare", "-Urn", "true"], capture_output=True, timeout=10, check=False).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
-        return False

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from relaxc.build import cache, runtime_library
 from relaxc.cli import doctor
 from relaxc.cli.doctor import examine
 from relaxc.cli.finding import Finding, Level
@@ -25,6 +26,17 @@ def test_this_machine(own_cache: Path) -> None:
     assert found["runtime"].level is Level.WARN
 
 
+@pytest.mark.usefixtures("own_cache")
+def test_a_runtime_that_does_not_load_is_not_ok() -> None:
+    def build(folder: Path) -> None:
+        (folder / runtime_library.LIBRARY).write_bytes(b"not a library")
+
+    entry = cache.get_or_build(runtime_library.KIND, runtime_library.runtime_identity(), build, what="", report=print)
+    found = by_name()
+    assert found["torch"].level is Level.OK and found["runtime"].level is Level.MISSING
+    assert "does not load" in found["runtime"].detail and f"delete the folder {entry}" in found["runtime"].help
+
+
 def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiler, torch and the home directory are missing, and the cache is not writable."""
     (tmp_path / "torch.py").write_text("raise ModuleNotFoundError(name='torch')")
@@ -36,7 +48,6 @@ def test_every_problem_comes_with_advice(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr(doctor.sysconfig, "get_path", lambda name: str(tmp_path))
-    monkeypatch.setattr(doctor, "TUN", str(tmp_path / "tun"))
     found = by_name()
     for name in ("C++ compiler", "torch", "Python.h"):
         assert found[name].level is Level.MISSING, found[name]

@@ -20,9 +20,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from relaxc.base.units import format_seconds
-from relaxc.build import cache
-from relaxc.build.cache import on_stderr
-from relaxc.build.compiler import compile_file, find
+from relaxc.build.single_file import build_single_file
 from relaxc.errors import BuildError, UsageError
 from relaxc.predict.network_text import parse_measures
 
@@ -30,15 +28,19 @@ INTERFACE = "eth0"
 FIRST_ADDRESS = IPv4Address("10.77.0.1")
 """The address of host 0, as in switch.cpp. The other hosts have the following addresses."""
 ENTRY, SWITCH = (Path(__file__).with_name(name) for name in ("in_host.py", "switch.cpp"))
-SWITCH_FLAGS = ("-std=c++17", "-O2")
-NEEDED = "; it takes root, in a container also CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun"
-"""The end of a message about missing rights."""
+TUN = "/dev/net/tun"
+UBUNTU_RESTRICTION = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
+"""If this setting of Ubuntu is 1, an ordinary user has no rights within a user namespace."""
 CUBIC = "cubic"
 """The congestion control of most Linux machines."""
 
 
 class Unavailable(Exception):
-    """The hosts can't be created. The message says why."""
+    """The hosts can't be created. `reason` says why, and `help` says what to do, if a remedy is known."""
+
+    def __init__(self, reason: str, help: str = "") -> None:
+        self.reason, self.help = reason, help
+        super().__init__(f"{reason}; {help}" if help else reason)
 
 
 @dataclass(frozen=True)
@@ -159,6 +161,20 @@ def _last_line(text: str) -> str:
     return lines[-1] if lines else "no message"
 
 
+def _help_for(reason: str) -> str:
+    """Return the remedy if `reason` shows that this process lacks a right or the TUN device, and otherwise ""."""
+    # Linux reports ENOSPC if the limit for user namespaces is 0.
+    if not any(sign in reason for sign in (TUN, *map(os.strerror, (errno.EPERM, errno.EACCES, errno.ENOSPC)))):
+        return ""
+    with suppress(OSError):
+        if os.geteuid() != 0 and UBUNTU_RESTRICTION.read_text().strip() == "1":
+            return f"Ubuntu restricts user namespaces, so run `sudo sysctl kernel.{UBUNTU_RESTRICTION.name}=0` first"
+    return (
+        f"it takes root, or user namespaces and access to {TUN}. "
+        f"Start a container with `--cap-add SYS_ADMIN --cap-add NET_ADMIN --device {TUN}`"
+    )
+
+
 @contextmanager
 def _in_background(arguments: Sequence[str], problem: str) -> "Iterator[subprocess.Popen[str]]":
     """Run in_host.py until the context ends. Raises Unavailable if it doesn't print "ready"."""
@@ -168,8 +184,7 @@ def _in_background(arguments: Sequence[str], problem: str) -> "Iterator[subproce
             assert process.stdout is not None and process.stderr is not None
             if process.stdout.readline().strip() != "ready":
                 reason = _last_line(process.stderr.read())
-                advice = NEEDED if os.strerror(errno.EPERM) in reason or os.strerror(errno.EACCES) in reason else ""
-                raise Unavailable(f"{problem}: {reason}{advice}")
+                raise Unavailable(f"{problem}: {reason}", _help_for(reason))
             yield process
         finally:
             end(process)
@@ -183,16 +198,9 @@ def _hold_namespaces(flags: str, parents: Sequence[str] = ()) -> "AbstractContex
 def _switch_program() -> Path:
     """The compiled switch. Raises Unavailable if there is no compiler."""
     try:
-        compiler = find()
-        key = cache.key_of([SWITCH.read_bytes(), compiler.version, *SWITCH_FLAGS])
-
-        def build(folder: Path) -> None:
-            arguments = [*SWITCH_FLAGS, str(SWITCH), "-o", "switch"]
-            compile_file(compiler, arguments, folder, cache.log_path(folder, key))
-
-        return cache.get_or_build("switch", key, build, what="the switch of the hosts", report=on_stderr) / "switch"
+        return build_single_file(SWITCH, what="the switch of the hosts")
     except BuildError as error:
-        raise Unavailable(f"{error.message}; {error.help}") from error
+        raise Unavailable(error.message, error.help or "") from error
 
 
 def _switch(
@@ -221,6 +229,15 @@ def linked_hosts(count: int, link: Link) -> Iterator[Hosts]:
         hosts.switch = stack.enter_context(_switch(link, user_namespace, holders))
         stack.callback(hosts.close)
         yield hosts
+
+
+def why_no_hosts() -> Unavailable | None:
+    """Try to create two hosts, and return the error if this fails."""
+    try:
+        with linked_hosts(2, Link(1000)):
+            return None
+    except Unavailable as error:
+        return error
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from waiting import HANG, until
 
 from benchmarks.support.traffic import Traffic, parse_traffic, traffic_of
@@ -50,11 +51,9 @@ with hosts_or_loopback(2, Link(100)) as hosts:
 
 @pytest.fixture
 def two() -> Iterator[Hosts]:
-    try:
-        with linked_hosts(2, Link(MEGABITS)) as hosts:
-            yield hosts
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(2, Link(MEGABITS)) as hosts:
+        yield hosts
 
 
 def send(hosts: Hosts, count: int) -> float:
@@ -121,21 +120,20 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
 
 
 def test_packets_are_delayed_and_lost() -> None:
-    try:
-        with linked_hosts(3, Link(1000, delay=0.02, loss=0.3)) as hosts:
-            server = hosts.spawn(2, [sys.executable, "-c", ECHO, hosts.address(2)], stdout=subprocess.PIPE)
-            assert server.stdout is not None
-            server.stdout.readline()
-            client = hosts.spawn(1, [sys.executable, "-c", PACKETS, hosts.address(2)], stdout=subprocess.PIPE)
-            seconds = [float(line) for line in client.communicate(timeout=HANG)[0].splitlines()]
-            server.stdout.close()
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(3, Link(1000, delay=0.02, loss=0.3)) as hosts:
+        server = hosts.spawn(2, [sys.executable, "-c", ECHO, hosts.address(2)], stdout=subprocess.PIPE)
+        assert server.stdout is not None
+        server.stdout.readline()
+        client = hosts.spawn(1, [sys.executable, "-c", PACKETS, hosts.address(2)], stdout=subprocess.PIPE)
+        seconds = [float(line) for line in client.communicate(timeout=HANG)[0].splitlines()]
+        server.stdout.close()
     assert min(seconds) >= 0.04  # there and back
     assert 40 < len(seconds) < 160  # 98 on average, with a standard deviation of 7
 
 
 def test_an_unknown_congestion_control_is_named() -> None:
+    skip_without_hosts()
     with (
         pytest.raises(Unavailable, match="use the congestion control swift"),
         linked_hosts(2, Link(100, congestion_control="swift")),
@@ -191,7 +189,9 @@ def test_closing_ends_child_processes_and_their_children() -> None:
 def test_without_a_compiler_hosts_are_plain_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_cache: Path
 ) -> None:
+    skip_without_hosts()  # Otherwise the missing rights would be the reason.
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CXX", raising=False)
     with hosts_or_loopback(2, Link(MEGABITS)) as hosts:
         assert hosts.link is None
         assert "no C++ compiler was found" in hosts.reason
@@ -211,6 +211,20 @@ def test_a_refusal_names_what_was_refused(monkeypatch: pytest.MonkeyPatch) -> No
 
 def refuse(*_: object) -> None:
     raise Unavailable("no namespaces: Operation not permitted")
+
+
+def test_the_restriction_of_ubuntu_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With this restriction, the first write within the new user namespace fails."""
+    (setting := tmp_path / hosts_module.UBUNTU_RESTRICTION.name).write_text("1\n")
+    (entry := tmp_path / "in_host.py").write_text(
+        "raise SystemExit('[Errno 13] Permission denied: /proc/self/setgroups')"
+    )
+    monkeypatch.setattr(hosts_module, "UBUNTU_RESTRICTION", setting)
+    monkeypatch.setattr(hosts_module, "ENTRY", entry)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    assert "`sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`" in str(hosts_module.why_no_hosts())
+    setting.write_text("0\n")
+    assert "it takes root, or user namespaces" in str(hosts_module.why_no_hosts())
 
 
 def test_a_command_that_is_not_there_ends_with_a_status() -> None:
