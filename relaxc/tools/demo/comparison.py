@@ -6,7 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -18,15 +18,14 @@ from relaxc.autotune.builds import build_default_plans
 from relaxc.base.supervisor import supervised
 from relaxc.base.units import format_seconds
 from relaxc.tools.demo.other_load import record_free_cores
-from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
+from relaxc.tools.demo.pacing import pacing_variables
+from relaxc.tools.hosts.hosts import Link, loopback_hosts, why_no_hosts
 
 SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
 HOSTS = 2
 SPEC = "compress=8bit, topology=ring, delay=2"
 """The spec that the demo compiles."""
-SPEC_WITHOUT_LINKS = "four_bits"
-"""The spec to use if hosts can't be emulated. Without a slow link, the autotuner may stay with DDP."""
 PROGRAMS = {
     "python": [sys.executable],
     "relaxc": [sys.executable, "-m", "relaxc"],
@@ -66,53 +65,68 @@ class Runs(NamedTuple):
     alone: ScriptOutput
 
 
+class Launch(NamedTuple):
+    """How the demo starts the script on two workers with a slow link."""
+
+    prefix: list[str]
+    """The words before `relaxc run`."""
+    launcher: list[str]
+    """The words before the script."""
+    variables: dict[str, str]
+
+
 def compare(network: str, steps: int | None) -> None:
     """Run the script four times, and print the comparison. Raises CalledProcessError if a run fails."""
     with TemporaryDirectory(prefix="relaxc-demo-") as folder:
         _compare(network, steps, Path(folder))
 
 
+def _choose_launch(network: str, link: Link) -> Launch:
+    """Use emulated hosts if this machine allows them, and otherwise TCP pacing. Print the choice."""
+    if error := why_no_hosts():
+        variables = pacing_variables(link.megabits)
+        print(f"\nThis machine can't emulate hosts ({error.reason}).")
+        print(f"So the demo starts {HOSTS} processes, and limits each TCP connection to {Link(link.megabits)}.")
+        if link.delay or link.loss:
+            print("It can't add the delay or the packet loss of --network.")
+        return Launch([], ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS)], variables)
+    print(f"The {HOSTS} emulated hosts have one thread each, and a link of {network}.")
+    return Launch(["relaxc", "hosts", "--network", network, "--"], ["python"], {})
+
+
 def _compare(network: str, steps: int | None, folder: Path) -> None:
-    with hosts_or_loopback(HOSTS, Link.parse(network)) as hosts:
-        emulation_error = hosts.reason
+    link = Link.parse(network)
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
     report, plan = folder / "report.json", str(folder / "plan")
     print(f"The demo runs this script four times. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
     print("relaxc compiles its runtime and kernels before the second run. The times don't include the compilation.")
-    if emulation_error:
-        print(f"\nThis machine can't emulate hosts: {emulation_error}.")
-        print(f"Without a slow link relaxc may stay with DDP, so the second run has `--spec {SPEC_WITHOUT_LINKS}`.")
-        on_hosts, training = [], ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
-        options = ["--spec", SPEC_WITHOUT_LINKS]
-    else:
-        print(f"The {HOSTS} emulated hosts have one thread each, and a link of {network}.")
-        on_hosts, training = ["relaxc", "hosts", "--network", network, "--"], ["python", *script]
-        options = ["--report", str(report)]
+    prefix, launcher, variables = _choose_launch(network, link)
+    training = [*launcher, *script]
     cores: list[float] = []
     with record_free_cores(cores):
-        ddp = _run_while_building([*on_hosts, *training])
+        ddp = _run_while_building([*prefix, *training], variables)
     with record_free_cores(cores):
-        autotuned = _run([*on_hosts, "relaxc", "run", *options, "--", *training])
+        autotuned = _run([*prefix, "relaxc", "run", "--report", str(report), "--", *training], variables)
     print("\nThe third run is decentralized SGD on a ring. The demo compiles it from a spec of one line.")
     _run(["relaxc", "compile", SPEC, "-o", plan])
     with record_free_cores(cores):
-        compiled = _run([*on_hosts, "relaxc", "run", "--spec", plan, "--", *training])
+        compiled = _run([*prefix, "relaxc", "run", "--spec", plan, "--", *training], variables)
     print("\nThe last run is one host alone, with the same global batch.")
     with record_free_cores(cores):
         alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
-    plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
+    plans = json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
     is_busy = min(cores) < MIN_FREE_FRACTION * min(HOSTS, len(os.sched_getaffinity(0)))
     runs = Runs(ddp, autotuned, compiled, alone)
-    print("", *summary(runs, steps_before_switch, not emulation_error, is_busy), sep="\n")
+    print("", *summary(runs, steps_before_switch, is_busy), sep="\n")
 
 
-def _run_while_building(command: list[str]) -> ScriptOutput:
+def _run_while_building(command: list[str], variables: Mapping[str, str]) -> ScriptOutput:
     """Run a training that mostly waits for the link, and build the autotuner's plans meanwhile."""
     with loopback_hosts(1) as background:
         build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
-            output = _run(command)
+            output = _run(command, variables)
         if build.poll() != 0:
             build_default_plans()  # waits for the build and shows its progress, or raises its error
             build.wait()  # Only a finished child's processor time counts as the demo's own.
@@ -134,12 +148,13 @@ def _low_priority(process: int) -> Iterator[None]:
     set_niceness(0)
 
 
-def _run(command: list[str]) -> ScriptOutput:
+def _run(command: list[str], variables: Mapping[str, str] | None = None) -> ScriptOutput:
     """Print a command, run it, and show its output. Steps without an evaluation are left out."""
     print(f"\n$ {shlex.join(command)}", flush=True)
     words = supervised([part for word in command for part in PROGRAMS.get(word, [word])])
     run = ScriptOutput([], [])
-    with subprocess.Popen(words, env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, text=True) as process:
+    environment = {**os.environ, **ENVIRONMENT, **(variables or {})}
+    with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or ():
             if found := STEP.match(line):
                 run.ends.append(float(found[2]))
@@ -152,7 +167,7 @@ def _run(command: list[str]) -> ScriptOutput:
     return run
 
 
-def summary(runs: Runs, steps_before_switch: int, has_links: bool, is_busy: bool = False) -> list[str]:
+def summary(runs: Runs, steps_before_switch: int, is_busy: bool = False) -> list[str]:
     """Return a table and a conclusion. The runs are compared at the highest final loss, since all have reached it."""
     loss = max(run.evaluations[-1].loss for run in runs)
     seconds = [_seconds_to(loss, run.evaluations) for run in runs]
@@ -163,9 +178,7 @@ def summary(runs: Runs, steps_before_switch: int, has_links: bool, is_busy: bool
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
         "final held-out loss": [f"{run.evaluations[-1].loss:.3f}" for run in runs],
     }
-    if not has_links:
-        conclusion = "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
-    elif is_busy:
+    if is_busy:
         conclusion = "Other programs took much of the CPU, so these times say little. Run the demo on a quiet machine."
     elif not steps_before_switch:
         conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."

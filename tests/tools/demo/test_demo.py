@@ -12,11 +12,13 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from waiting import HANG, until
 
 from relaxc.cli.main import status
 from relaxc.tools.demo import comparison, other_load
 from relaxc.tools.demo.comparison import SCRIPT, Evaluation, Runs, ScriptOutput, summary
+from relaxc.tools.demo.pacing import pacing_variables
 from relaxc.tools.hosts import hosts
 
 ALONE = f"torchrun --standalone --nproc-per-node 1 {SCRIPT} --steps 2"
@@ -32,7 +34,7 @@ def test_the_runs_are_compared_at_the_loss_that_all_have_reached() -> None:
     relaxed = ScriptOutput([3.0, 3.025], [Evaluation(40, 8.0, 2.6), Evaluation(120, 10.0, 2.1)])
     alone = ScriptOutput([3.0, 3.04], [Evaluation(80, 12.0, 2.2), Evaluation(120, 18.0, 2.0)])
     compiled = ScriptOutput([3.0, 3.02], [Evaluation(80, 4.0, 2.15), Evaluation(120, 6.0, 2.05)])
-    assert "\n".join(summary(Runs(plain, relaxed, compiled, alone), 1, has_links=True)).splitlines() == [
+    assert "\n".join(summary(Runs(plain, relaxed, compiled, alone), 1)).splitlines() == [
         "                                             DDP      relaxc run       ring spec  one host alone",
         "time of a step, at the end                200 ms           25 ms           20 ms           40 ms",
         "time to a held-out loss of 2.100          20.0 s          10.0 s           5.0 s          15.0 s",
@@ -46,13 +48,13 @@ def test_the_runs_are_compared_at_the_loss_that_all_have_reached() -> None:
 
 def test_the_demo_says_if_one_host_alone_is_faster() -> None:
     plain, relaxed, alone = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (4.0, 2.0, 1.0))
-    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, has_links=True)[-1]
+    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1)[-1]
     assert "0.5 times as fast as on one host alone. So the second host did not pay here." in conclusion
 
 
 def test_a_busy_machine_gets_no_verdict() -> None:
     plain, relaxed, alone = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (4.0, 2.0, 1.0))
-    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, has_links=True, is_busy=True)[-1]
+    conclusion = summary(Runs(plain, relaxed, relaxed, alone), 1, is_busy=True)[-1]
     assert conclusion.startswith("Other programs took much of the CPU") and "second host" not in conclusion
 
 
@@ -76,7 +78,7 @@ def test_the_demo_waits_for_a_build_that_outlasts_the_first_run(tmp_path: Path) 
     go, ended = tmp_path / "go", tmp_path / "ended"
     build = ["sh", "-c", f"until [ -e {go} ]; do sleep 0.05; done; sleep 0.3; touch {ended}"]
     with patch.multiple(comparison, BUILD=build, _run=Mock(), build_default_plans=go.touch):
-        comparison._run_while_building([])
+        comparison._run_while_building([], {})
     assert ended.exists()
 
 
@@ -86,7 +88,7 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
         ScriptOutput([1.0, 1.2, 1.4, 1.6, 2.9], evaluations),
         ScriptOutput([1.0, 1.2, 1.5, 2.2, 2.3], evaluations),
     )
-    assert summary(Runs(plain, relaxed, plain, plain), 3, has_links=True)[1:4] == [
+    assert summary(Runs(plain, relaxed, plain, plain), 3)[1:4] == [
         "mean time of steps 2 to 3                 200 ms          250 ms",
         "slowest of these steps                    200 ms          300 ms",
         "time to the switch in step 4                               2.2 s",
@@ -95,7 +97,7 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
 
 def test_a_run_without_a_switch_claims_no_gain() -> None:
     plain, relaxed = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (1.1, 1.0))
-    conclusion = summary(Runs(plain, relaxed, plain, plain), 0, has_links=True)[-1]
+    conclusion = summary(Runs(plain, relaxed, plain, plain), 0)[-1]
     assert conclusion.startswith("The second run did not switch from DDP")
 
 
@@ -115,9 +117,7 @@ def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str,
 
 @pytest.mark.slow
 def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest.CaptureFixture[str]) -> None:
-    with hosts.hosts_or_loopback(2, hosts.Link(100)) as trial:
-        if trial.link is None:
-            pytest.skip(trial.reason)
+    skip_without_hosts()
     commands, output, log = runs_of_the_demo(capfd)
     assert commands == [
         f"relaxc hosts --network 25Mbps -- python {SCRIPT} --steps 2",
@@ -131,24 +131,40 @@ def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest
 
 
 @pytest.mark.slow
-def test_without_namespaces_the_demo_shows_losses_and_bytes_but_claims_no_gain(
+def test_without_namespaces_the_demo_limits_the_connections(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
         raise hosts.Unavailable("no namespaces: Operation not permitted")
 
     monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
-    commands, output, log = runs_of_the_demo(capfd)
+    with patch.object(comparison, "_run", wraps=comparison._run) as run:
+        commands, output, log = runs_of_the_demo(capfd)
+    assert [call.args[1:] for call in run.call_args_list].count((pacing_variables(25),)) == 3
     plain = f"torchrun --standalone --nproc-per-node 2 {SCRIPT} --steps 2"
     assert commands == [
         plain,
-        f"relaxc run --spec four_bits -- {plain}",
+        f"relaxc run --report report.json -- {plain}",
         COMPILE,
         f"relaxc run --spec plan -- {plain}",
         ALONE,
     ]
-    assert "can't emulate hosts: no namespaces" in output and "times as fast" not in output
-    assert re.search(r"attached four_bits.* of DDP's bytes", log), log
+    assert "can't emulate hosts (no namespaces" in output and "connection to 25 Mbit/s" in output
+    assert "steps 1 to 2: torch's DDP" in log
+
+
+READ_RATE = """
+import socket
+SO_MAX_PACING_RATE = 47
+with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    print(*(end.getsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE) for end in (client, server.accept()[0])))
+"""
+
+
+def test_pacing_limits_both_ends_of_a_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "a folder with spaces"))
+    output = subprocess.check_output([sys.executable, "-c", READ_RATE], env=os.environ | pacing_variables(8), text=True)
+    assert output.split() == ["1000000", "1000000"]
 
 
 @pytest.mark.slow
