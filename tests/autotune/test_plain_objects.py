@@ -11,6 +11,7 @@ from autotuning import SLOW_LINK, assert_equal_on_all_ranks, in_order, plans_of,
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn
+from torchscript import HAS_TORCHSCRIPT
 
 import relaxc
 
@@ -26,7 +27,7 @@ def with_plain_module(rank: int, workers: int) -> None:
             assert vars(own).keys() == vars(other).keys()
             assert not any(hooks for name, hooks in vars(own).items() if name.endswith("_hooks"))
         inputs = loops.batch(rank, 0)[0]
-        assert torch.equal(torch.jit.script(module)(inputs), module(inputs))
+        assert not HAS_TORCHSCRIPT or torch.equal(torch.jit.script(module)(inputs), module(inputs))
         if rank == 0:  # A step beside the wrapper concerns no other rank.
             loops.step(module, optimizer, rank, 0)
         dist.barrier()

@@ -25,6 +25,7 @@ from autotuning import (
     train,
     with_two_replicas,
 )
+from cpu_streams import cpu_streams
 from pool import Pool
 from simulated_link import BOTH_PLANS, simulated_link
 from torch import nn
@@ -148,7 +149,7 @@ def test_a_hook_with_a_state_ends_a_plan_that_already_runs(pool: Pool) -> None:
 
 def with_mixed_precision(rank: int, workers: int) -> list[str]:
     """DDP's mixed precision needs the streams of an accelerator, so the test only wraps the model."""
-    with simulated_link("ab", SLOW_LINK) as link:
+    with simulated_link("ab", SLOW_LINK) as link, cpu_streams():
         config = nn.parallel.distributed._MixedPrecision(*[torch.float32] * 3)
         assert relaxc.DistributedDataParallel(loops.mlp(), mixed_precision=config).mixed_precision is config
     return link.lines

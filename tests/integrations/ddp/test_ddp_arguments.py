@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from autotuning import FAST_LINK, SLOW_LINK
 from cases import all_cases, pairs, round_robin
+from cpu_streams import cpu_streams
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
@@ -67,6 +68,7 @@ CONSTRUCTOR: dict[str, Callable[[Model], dict[str, Any]]] = {
     "gradient_as_bucket_view": lambda _: {"gradient_as_bucket_view": True},
     "static_graph": lambda _: {"static_graph": True},
     "batched_grad_copy": lambda _: {"batched_grad_copy": True},
+    "lazy_bucket_allocation": lambda _: {"lazy_bucket_allocation": True},
     "skip_all_reduce_unused_params": lambda _: {"skip_all_reduce_unused_params": True},
     "mixed_precision": lambda _: {"mixed_precision": _MixedPrecision(torch.bfloat16)},
     "delay_all_reduce_named_params": lambda model: {
@@ -215,7 +217,11 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
                 train(wrap, names)
             return
         if "mixed_precision" in names:  # torch can't train with it on a CPU, but relaxc must leave the model alone.
-            with way.wrapper(names) as wrap, pytest.raises(RuntimeError, match="cpu backend doesn't support"):
+            with (
+                way.wrapper(names) as wrap,
+                cpu_streams(),
+                pytest.raises(RuntimeError, match="cpu backend doesn't support"),
+            ):
                 train(wrap, names - JOIN.keys())  # An error within join() would leave an all-reduce in flight.
             return
         wanted, wanted_state = train(TorchDDP, names, way.epochs)

@@ -21,6 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import powerSGD_hook
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
+from torchscript import needs_torchscript
 
 import relaxc
 from relaxc.errors import ModelError
@@ -395,6 +396,31 @@ def test_torch_compile_around_the_wrapper_compiles_the_module(pool: Pool, spec: 
 # --- what the wrapper says
 
 
+def with_torchscript(_rank: int, _workers: int) -> None:
+    scripted = wrap(nn.Sequential(torch.jit.script(nn.Linear(2, 2))), "allreduce")
+    assert "TorchScript" in loops.refused("RX0607", lambda: scripted.attach(loops.sgd(scripted)))
+    model = wrap(nn.Sequential(loops.mlp(), torch.jit.script(nn.Tanh())), "allreduce")
+    train(model, loops.sgd(model), 0, range(1))
+    model.detach()
+
+
+@needs_torchscript
+def test_a_module_of_torchscript_is_refused_only_if_it_trains(pool: Pool) -> None:
+    pool.run(with_torchscript, 2)
+
+
+def without_torchscript(_rank: int, _workers: int) -> None:
+    model = loops.mlp()
+    plan, optimizer = loops.plan(LOCAL), loops.sgd(model)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.delattr("torch.jit.ScriptModule", raising=False)
+        plan.attach(model, optimizer).detach()
+
+
+def test_attach_does_not_need_torchscript(pool: Pool) -> None:
+    pool.run(without_torchscript, 1)
+
+
 def refusals(_rank: int, _workers: int) -> None:
     from torch.nn.parallel.distributed import _MixedPrecision
 
@@ -410,11 +436,6 @@ def refusals(_rank: int, _workers: int) -> None:
     model = wrap(loops.mlp(), LOCAL)
     loops.refused("RX0458", lambda: model.relaxed)
     loops.refused("RX0475", lambda: wrap(loops.mlp(), "allreduce")._register_fused_optim(torch.optim.SGD, 0.1))
-    scripted = wrap(nn.Sequential(torch.jit.script(nn.Linear(2, 2))), "allreduce")
-    assert "TorchScript" in loops.refused("RX0607", lambda: scripted.attach(loops.sgd(scripted)))
-    model = wrap(nn.Sequential(loops.mlp(), torch.jit.script(nn.Tanh())), "allreduce")
-    train(model, loops.sgd(model), 0, range(1))
-    model.detach()
     model = wrap(loops.mlp(), "late_updates")
     with pytest.raises(ModelError, match="RX0457: join"), model.join():
         train(model, loops.sgd(model), 0, range(1))

@@ -16,6 +16,7 @@ from launches import launch as run_sharded
 from ports import free_port
 from sample_plans import profile_of
 from torchrun import on_two_workers, start
+from torchscript import needs_torchscript
 from waiting import HANG, until
 from zero_runs import with_deepspeed
 
@@ -156,7 +157,10 @@ def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("habits", "named"), [("own_optimizer", {"--spec low_rank"}), ("scripted", set())])
+@pytest.mark.parametrize(
+    ("habits", "named"),
+    [("own_optimizer", {"--spec low_rank"}), pytest.param("scripted", set(), marks=needs_torchscript)],
+)
 def test_a_spec_is_not_offered_to_a_script_that_may_refuse_it(habits: str, named: set[str]) -> None:
     output = predict(*forked_python(), SCRIPT, habits=habits)
     assert set(commands_of(output)) <= {"", *named} and "late_" not in output

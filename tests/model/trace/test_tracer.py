@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.checkpoint import checkpoint
+from torchscript import needs_torchscript
 
 from relaxc.model.trace.export import trace_exported
 from relaxc.model.trace.graph import Sample
@@ -122,6 +123,7 @@ def test_an_extra_pass_keeps_the_batch_the_model_and_the_random_numbers() -> Non
     assert state() == before and model.calls == 0 and torch.equal(x, X)
 
 
+@needs_torchscript
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_a_module_of_torchscript_is_traced() -> None:
     model = torch.jit.script(nn.Sequential(nn.Linear(4, 4, bias=False), nn.BatchNorm1d(4, affine=False)))

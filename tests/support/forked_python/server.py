@@ -49,7 +49,7 @@ def fork_for_each_client() -> Connection:
 
 def watch(program: int, client: Connection) -> None:
     """Pass the client's signals to the program, and its exit status back. If the client is killed, kill the program."""
-    program_end = os.pidfd_open(program)
+    program_end = ctypes.CDLL(None).syscall(434, program, 0)  # pidfd_open, which the `os` of conda's Python lacks
     with suppress(EOFError, ConnectionError):
         while program_end not in wait([program_end, client]):
             os.kill(program, client.recv())
