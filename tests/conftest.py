@@ -25,7 +25,8 @@ settings.register_profile("fixed", settings.get_profile("new"), derandomize=True
 settings.load_profile("fixed")
 
 pytest_plugins = ["forked_python.dispatcher", "resume", "sampling"]
-collect_ignore = [] if "TEST_GPU" in os.environ else ["gpu"]  # tests/gpu/run.py sets the variable
+collect_ignore = ["gpu"]  # pytest still collects this folder if its arguments name it
+GPU_TESTS = Path(__file__).resolve().with_name("gpu")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -43,6 +44,18 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # several test files run at the same time on few cores
     os.environ.setdefault("GLIBC_TUNABLES", MALLOC_SETTINGS)
     os.environ[cases.VARIABLE] = "1" if config.getoption("--all") else "0"
+    hide_gpus_from_other_tests(config)
+
+
+def hide_gpus_from_other_tests(config: pytest.Config) -> None:
+    """Let only tests/gpu see a GPU, so that all other tests give the same results on each machine."""
+    paths = [(config.invocation_params.dir / argument.partition("::")[0]).resolve() for argument in config.args]
+    need_gpu = {path.is_relative_to(GPU_TESTS) for path in paths}
+    if need_gpu == {True, False}:
+        raise pytest.UsageError("run tests/gpu separately, since the other tests must not see a GPU")
+    if need_gpu != {True}:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        os.environ.pop("TEST_GPU", None)  # tests/gpu/run.py sets the variable
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
