@@ -18,7 +18,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11" # constraints.txt pins the packages for this version
+          python-version: "3.11" # the oldest supported version
       - name: Make room for two builds of torch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Allow the user namespaces that emulated hosts need
@@ -27,7 +27,7 @@ jobs:
       - if: ${{ !cancelled() }}
         run: make --keep-going fuzz fuzz-gpu fuzz-newest-torch ARGS="--seconds 1200"
 
-  without-pins: # finds what a new release of torch or transformers has changed
+  without-pins: # finds what a new release of Python, torch or transformers has changed
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
@@ -36,10 +36,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.x"
+          check-latest: true
       - name: Make room for torch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Allow the user namespaces that emulated hosts need
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: pip install --editable '.[dev]'
+      - run: pip install --editable '.[test]'
       - run: python -m pytest -n 2 --dist loadfile --all tests/integrations/torch_interface tests/integrations/fsdp

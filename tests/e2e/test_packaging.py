@@ -245,6 +245,7 @@ def test_the_workflow_calls_the_script_of_the_checks_and_a_bug_report_asks_for_t
     assert jobs["checks"]["steps"][-1] == {"run": ".ci/run"} and os.access(ROOT / ".ci" / "run", os.X_OK)
     weekly = load((ROOT / ".github" / "workflows" / "weekly.yml").read_text())["jobs"]["all-tests"]["steps"]
     assert weekly[:-1] == [*jobs["checks"]["steps"][:-1], {"run": ".ci/run --all"}]
+    assert "\nmake check check-pins " in (ROOT / ".ci" / "run").read_text()
     assert {"make", "fuzz", "fuzz-gpu"} <= set(weekly[-1]["run"].split())
     form = load((ROOT / ".github" / "ISSUE_TEMPLATE" / "bug_report.yml").read_text())
     asked = {field.get("id"): field["attributes"].get("description") for field in form["body"]}

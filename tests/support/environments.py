@@ -26,7 +26,7 @@ class Environment:
 
     def variables(self) -> dict[str, str]:
         """The variables of a process. Each compiler has its own cache, since a cached runtime serves all compilers."""
-        cache = FOLDER / f"cache-{self.compiler.removesuffix('++')}"
+        cache = FOLDER / f"cache-{Path(self.compiler).name.removesuffix('++')}"
         return {**os.environ, "CXX": self.compiler, "RELAXC_CACHE": str(cache), "PYTHONPATH": str(ROOT)}
 
 
@@ -47,6 +47,13 @@ def with_pip(name: str, torch: str) -> Path:
 def with_conda(name: str, version: str) -> Path:
     """Return the Python of an environment with this version of conda-forge's torch."""
     return _install(_from_conda(name, "python=3.13", f"pytorch={version}=cpu_generic*", "pip"))
+
+
+def newest_toolchain(name: str) -> Environment:
+    """Return an environment with conda-forge's newest Python and g++, and pip's newest torch."""
+    prefix = _from_conda(name, "python", "gxx", "pip")
+    (compiler,) = prefix.glob("bin/*-conda-linux-gnu-g++")  # Its long name gives it a cache of its own.
+    return Environment(_install(prefix, NEWEST), str(compiler))
 
 
 def newest_clang() -> Path:

@@ -1,4 +1,4 @@
-"""`make test-versions`: builds the runtime and trains with other builds of torch, and with clang."""
+"""`make test-versions`: builds the runtime and trains with other builds of torch, other Pythons and other compilers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from environments import NEWEST, OLDEST, Environment, program, with_conda, with_pip
+from environments import OLDEST, Environment, newest_toolchain, program, with_conda, with_pip
 from folders import ROOT
 from nvrtc_of_torch import check_compiling_without_torch
 from ports import free_port
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timeout(3600)  # the first run downloads several gigaby
 
 ENVIRONMENTS = {
     "oldest": lambda: Environment(with_pip("oldest", OLDEST), "g++"),
-    "newest": lambda: Environment(with_pip("newest", NEWEST), "g++"),
+    "newest": lambda: newest_toolchain("newest"),
     "conda": lambda: Environment(with_conda("conda", "2.9.1"), "g++"),
     "clang": lambda: Environment(with_conda("clang", "2.8.0"), Path(program("clang++")).name),
 }
