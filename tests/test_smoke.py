@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS
 from waiting import HANG
 
@@ -46,12 +47,12 @@ dist.destroy_process_group()
 
 def run(command: str, folder: Path) -> str:
     """Run a shell command in the folder, check that it succeeds, and return its output."""
+    if "relaxc hosts" in command:
+        skip_without_hosts()
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(
         command, shell=True, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG, check=False
     )
-    if "can't emulate hosts" in done.stderr:
-        pytest.skip(done.stderr)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 

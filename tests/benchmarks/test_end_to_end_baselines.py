@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 import torch
+from emulated_hosts import skip_without_hosts
 from matplotlib.figure import Figure
 
 from benchmarks.convergence.tasks import TASKS, Task
@@ -40,7 +41,6 @@ from relaxc.predict.cost_model import LOCAL_STEPS, best
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.ranking import Target, rank
 from relaxc.predict.traffic import gpt2_parameters
-from relaxc.tools.hosts.hosts import Unavailable
 
 NETWORK = NETWORKS[1]
 
@@ -186,12 +186,10 @@ def test_the_equivalents_still_have_their_saved_losses() -> None:
 @pytest.mark.slow
 def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(times, "TIMED_SECONDS", 0.1)
-    try:
-        assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
-        assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
-        row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
-    except Unavailable as error:
-        pytest.skip(str(error))
+    skip_without_hosts()
+    assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
+    assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
+    row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
     assert row.keys() == {
         "mbit",
         "steps",

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
-from launches import skip_without_hosts
 from ports import free_port
 from sample_plans import profile_of
 from torchrun import output_of, start_command

@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
 from waiting import HANG
 
 import relaxc
 from relaxc.cli.main import status
-from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 SCRIPT = """
 import os, sys, torch, torch.distributed as dist
@@ -52,11 +53,9 @@ HOLD_STORE = "import os, relaxc.elastic.store as s; store = s.serve(int(os.envir
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
     relaxc.compile("four_bits")  # fills the cache before the workers start
-    try:
-        with linked_hosts(2, Link(1000)) as made:
-            yield made
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(2, Link(1000)) as made:
+        yield made
 
 
 def train(hosts: Hosts, folder: Path, kind: str) -> list[str]:

@@ -17,12 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import ROOT
 from waiting import HANG
 
 import relaxc
 from relaxc.base.resources import cache_folder
-from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -88,13 +89,11 @@ def cluster_in(folder: Path, programs: list[str], remedy: str) -> Iterator[Clust
     if not all(shutil.which(p) or shutil.which(p, path=Path(sys.executable).parent) for p in programs):
         pytest.skip(f"programs are missing: {remedy}")
     relaxc.compile("four_bits")  # fills the cache before the workers start
-    try:
-        with linked_hosts(len(NAMES), Link(1000)) as hosts:
-            names = "".join(f"{hosts.address(number)} {name}\n" for number, name in enumerate(NAMES))
-            (folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
-            yield Cluster(hosts, folder)
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(len(NAMES), Link(1000)) as hosts:
+        names = "".join(f"{hosts.address(number)} {name}\n" for number, name in enumerate(NAMES))
+        (folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
+        yield Cluster(hosts, folder)
 
 
 LOOP = """

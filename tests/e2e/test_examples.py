@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 from code_blocks import blocks
+from emulated_hosts import skip_without_hosts
 from folders import ROOT
 from forked_python import forked_python, search_path
-from launches import skip_without_hosts
 from ports import free_port
 from torchrun import start_command, torchrun
 from waiting import HANG

@@ -15,12 +15,13 @@ import threading
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS, ROOT
 from waiting import HANG
 
 from relaxc.autotune.builds import build_default_plans
 from relaxc.build.runtime_library import build_runtime
-from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
+from relaxc.tools.hosts.hosts import Link, linked_hosts
 
 SCRIPT = DDP_SCRIPTS / "until_kept.py"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -32,9 +33,8 @@ def run_command_of_readme(link: str, awaited: str, options: str = "", **variable
     command = command.replace("gpu train.py", shlex.join(["1", str(SCRIPT), awaited])).replace(
         "run", f"run {options}", 1
     )
-    with hosts_or_loopback(2, Link.parse(link)) as hosts:
-        if hosts.link is None:
-            pytest.skip(hosts.reason)
+    skip_without_hosts()
+    with linked_hosts(2, Link.parse(link)) as hosts:
         variables |= {"PATH": PATH, "FIRST": hosts.address(0)}
         shell = ["sh", "-c", command]
         first = hosts.spawn(0, shell, env=variables | {"N": "0"}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)

@@ -11,13 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS, ROOT
 from ports import free_port
 from torchrun import output_of
 from torchrun import start as start_python
 from waiting import HANG
 
-from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -29,11 +30,9 @@ SCRIPT = DDP_SCRIPTS / "restarts.py"
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    try:
-        with linked_hosts(3, Link(1000)) as made:
-            yield made
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(3, Link(1000)) as made:
+        yield made
 
 
 def start(hosts: Hosts, host: int, spec: str | None, folder: Path) -> subprocess.Popen[bytes]:

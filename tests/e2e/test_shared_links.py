@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
 from waiting import HANG
 
@@ -72,14 +73,13 @@ for port, layout in enumerate(layouts, 29600):
 @pytest.mark.optimized
 @pytest.mark.slow
 def test_a_host_sends_the_bytes_of_one_worker() -> None:
+    skip_without_hosts()
     for spec in SPECS:
         relaxc.compile(spec)  # fill the cache before the hosts start
     command = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--", *forked_python(), "-c", HOST]
     done = subprocess.run(
         [*command, json.dumps([SPECS, LAYOUTS])], capture_output=True, text=True, timeout=3 * HANG, check=False
     )
-    if "can't emulate hosts" in done.stderr:
-        pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     print(*lines, sep="\n")

@@ -13,9 +13,8 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from waiting import HANG, until
-
-from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
 RELAXC = [sys.executable, "-m", "relaxc"]
 RUN, HOSTS = [*RELAXC, "run", "--"], [*RELAXC, "hosts", "--network", "100Mbps", "--"]
@@ -59,11 +58,7 @@ class Job:
 @contextmanager
 def started(command: Sequence[str]) -> Iterator[Job]:
     if "hosts" in command:
-        try:
-            with linked_hosts(2, Link(100)):
-                pass
-        except Unavailable as error:
-            pytest.skip(f"hosts cannot be made here: {error}")
+        skip_without_hosts()
     job = Job(command)
     try:
         yield job

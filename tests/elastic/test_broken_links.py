@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from member_runs import SILENT, Run, last_step, logs
 from worker_processes import NEVER, Worker
 
-from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 pytestmark = pytest.mark.slow
 STORE_HOST = 4
@@ -46,11 +47,9 @@ class Network:
 def network(run: Run) -> Iterator[Network]:
     if shutil.which("nft") is None:
         pytest.skip("the firewall nft is not installed")
-    try:
-        with linked_hosts(STORE_HOST + 1, Link(1000)) as hosts:
-            yield Network(run, hosts)
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+    skip_without_hosts()
+    with linked_hosts(STORE_HOST + 1, Link(1000)) as hosts:
+        yield Network(run, hosts)
 
 
 @pytest.mark.parametrize("rule", ["drop", "reject with tcp reset"])

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import FAULTS_SCRIPTS
 from waiting import HANG
 
-from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, end, linked_hosts
+from relaxc.tools.hosts.hosts import Hosts, Link, end, linked_hosts
 
 HOSTS = 3
 TORCHRUN = (
@@ -68,30 +69,28 @@ class Run:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_run_survives_a_killed_worker_and_a_lost_link(tmp_path: Path) -> None:
-    try:
-        with linked_hosts(HOSTS, Link(1000)) as hosts:
-            run, last, others = Run(hosts, tmp_path), HOSTS - 1, range(HOSTS - 1)
-            run.until_workers(HOSTS, range(HOSTS))
+    skip_without_hosts()
+    with linked_hosts(HOSTS, Link(1000)) as hosts:
+        run, last, others = Run(hosts, tmp_path), HOSTS - 1, range(HOSTS - 1)
+        run.until_workers(HOSTS, range(HOSTS))
 
-            killed = run.last(last)[3]
-            os.kill(killed, signal.SIGKILL)
-            run.until(lambda: run.last(last)[3] != killed, "torchrun starts the worker again")
-            run.until_workers(HOSTS, range(HOSTS))
+        killed = run.last(last)[3]
+        os.kill(killed, signal.SIGKILL)
+        run.until(lambda: run.last(last)[3] != killed, "torchrun starts the worker again")
+        run.until_workers(HOSTS, range(HOSTS))
 
-            process = run.last(last)[3]
-            run.link(last, "down")
-            run.until_workers(HOSTS - 1, others)
-            alone = run.last(last)
-            iteration = run.last(0)[2]
-            run.until(lambda: run.last(0)[2] > iteration + 20, "the others go on")
-            assert run.last(last) == alone  # it makes no step alone
-            run.link(last, "up")
-            run.until_workers(HOSTS, range(HOSTS))
-            assert run.last(last)[3] == process
+        process = run.last(last)[3]
+        run.link(last, "down")
+        run.until_workers(HOSTS - 1, others)
+        alone = run.last(last)
+        iteration = run.last(0)[2]
+        run.until(lambda: run.last(0)[2] > iteration + 20, "the others go on")
+        assert run.last(last) == alone  # it makes no step alone
+        run.link(last, "up")
+        run.until_workers(HOSTS, range(HOSTS))
+        assert run.last(last)[3] == process
 
-            end(run.agents[0])  # host 0 is lost, and the store with it
-            run.until(lambda: all(agent.poll() for agent in run.agents[1:]), "all hosts fail")
-            for host in range(1, HOSTS):  # if torchrun notices the loss first, it ends the worker with SIGTERM
-                assert re.search("RX0604|closing signal SIGTERM", (tmp_path / f"{host}.log").read_text())
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
+        end(run.agents[0])  # host 0 is lost, and the store with it
+        run.until(lambda: all(agent.poll() for agent in run.agents[1:]), "all hosts fail")
+        for host in range(1, HOSTS):  # if torchrun notices the loss first, it ends the worker with SIGTERM
+            assert re.search("RX0604|closing signal SIGTERM", (tmp_path / f"{host}.log").read_text())

@@ -11,24 +11,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import pytest
+from emulated_hosts import skip_without_hosts
 from folders import FSDP_SCRIPTS
 from forked_python import forked_python
 from torchrun import output_of, start_command
 
-from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
-
 LAUNCH = FSDP_SCRIPTS / "launch.py"
 RULE = "If the script sums or counts local shards, it must do so over"
 """The line of the log with the rule of `--shards`."""
-
-
-def skip_without_hosts() -> None:
-    try:
-        with linked_hosts(2, Link(1000)):
-            pass
-    except Unavailable as error:
-        pytest.skip(f"hosts cannot be made here: {error}")
 
 
 def launch(

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from folders import EXPLICIT_SCRIPTS
 from forked_python import forked_python
 from torchrun import on_two_workers, output_of, start
@@ -22,12 +23,11 @@ SCRIPT = EXPLICIT_SCRIPTS / "two_hosts.py"
 @pytest.mark.slow
 def test_a_sharded_optimizer_fsdp1_and_lightning_on_two_hosts(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
+    skip_without_hosts()
     relaxc.compile("compress=3bit")  # fill the cache before the hosts start
     hosts = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--"]
     command = [*hosts, *forked_python(), "-m", "torch.distributed.run", "--nproc-per-node", "2", str(SCRIPT)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=3 * HANG, check=False)
-    if "can't emulate hosts" in done.stderr:
-        pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     runs = [json.loads(line) for line in re.findall(r"RESULT (.*)", done.stdout)]
     print(*runs, sep="\n")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS, ROOT
 from forked_python import forked_python
 from waiting import HANG
@@ -20,7 +21,7 @@ from waiting import HANG
 from relaxc.build.compiler import find
 from relaxc.build.runtime_library import build_runtime
 from relaxc.cli.main import status
-from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
+from relaxc.tools.hosts.hosts import Link, linked_hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.optimized]  # The autotuner times the kernels.
 
@@ -46,9 +47,8 @@ def run_on_hosts(
     """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
     python = [*forked_python(), str(DDP_SCRIPTS / script[0]), *script[1:]]
     command = [*prefix, sys.executable, "-m", "relaxc", "run", *options, "--", *python]
-    with hosts_or_loopback(2, Link.parse(link)) as hosts:
-        if hosts.link is None:
-            pytest.skip(hosts.reason)
+    skip_without_hosts()
+    with linked_hosts(2, Link.parse(link)) as hosts:
         port = hosts.free_port()
         first = hosts.spawn(0, command, env=hosts.rendezvous(0, port), stdout=subprocess.PIPE)
         second = hosts.spawn(1, command, env=hosts.rendezvous(1, port))

@@ -12,12 +12,12 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from emulated_hosts import skip_without_hosts
 from families import FAMILIES
 from folders import ROOT
 from forked_python import forked_python
 
 import relaxc
-from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 Scenario = Callable[..., None]
@@ -25,11 +25,7 @@ IMPORTS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "
 
 
 def run_python(*arguments: object) -> None:
-    try:
-        with linked_hosts(2, Link(1000)):
-            pass
-    except Unavailable as error:
-        pytest.skip(str(error))
+    skip_without_hosts()
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     subprocess.run([*forked_python(*IMPORTS), *map(str, arguments)], env=os.environ | {"PYTHONPATH": path}, check=True)
 
