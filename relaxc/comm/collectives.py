@@ -356,11 +356,13 @@ def count_user_calls(workers: dist.ProcessGroup | None, of_all: bool = False) ->
     The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so their
     calls don't count. With `of_all`, only groups that have all `workers` count, so the workers can compare the result.
     """
-    if not dist.is_initialized():  # A script may call its model after destroy_process_group().
+    groups = dict(ranks_by_group())
+    members = groups.get(workers or dist.group.WORLD)  # type: ignore[arg-type]
+    if members is None:  # A plan may outlive its process group, also if the script has initialized a new one.
         return 0
-    others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
+    others = set(members) - {dist.get_rank()}
     count = -_own_calls
-    for group, ranks in ranks_by_group():
+    for group, ranks in groups.items():
         if dist.get_rank() in ranks and (others.issubset(ranks) if of_all else not others.isdisjoint(ranks)):
             count += count_calls(group)
     return count

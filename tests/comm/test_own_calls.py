@@ -12,6 +12,7 @@ from waiting import until
 
 import relaxc
 from relaxc.comm import deadlock, failure
+from relaxc.comm.collectives import count_from_other_thread
 from relaxc.comm.deadlock import LoopWatch
 
 
@@ -62,3 +63,12 @@ def test_a_search_for_a_deadlock_reads_the_positions_of_only_a_few_workers() -> 
     with patch.object(deadlock, "STALL", 0):
         assert watch.find_deadlock(set(range(128)) - {126}) is None
     assert [call.args[0] for call in store.compare_set.call_args_list] == [f"position/{r}" for r in (127, 0, 1, 2)]
+
+
+def count_for_a_destroyed_group(_rank: int, _workers: int) -> int | None:
+    dist.destroy_process_group(group := dist.new_group())
+    return count_from_other_thread(group)
+
+
+def test_the_thread_of_a_plan_that_outlives_its_group_does_not_fail(pool: Pool) -> None:
+    assert pool.run(count_for_a_destroyed_group, 2) == [0, 0]
