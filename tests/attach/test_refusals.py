@@ -177,7 +177,7 @@ def with_a_broken_runtime(rank: int, workers: int, folder: Path) -> str:
 
 def test_a_carried_runtime_that_does_not_load(pool: Pool, tmp_path: Path) -> None:
     (said,) = pool.run(with_a_broken_runtime, 1, tmp_path / "plan")
-    assert "does not load" in said and f"delete the folder {tmp_path / 'plan'}" in said
+    assert "does not load" in said and f"compile the plan {tmp_path / 'plan'} again" in said
 
 
 def no_world() -> None:

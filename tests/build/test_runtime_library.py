@@ -167,11 +167,6 @@ def test_the_remedy_for_a_runtime_of_a_newer_compiler_is_not_the_same_build_agai
     assert "LD_LIBRARY_PATH" in help and "CXX" in help and "delete the folder entry" in help
 
 
-def test_the_remedy_for_a_carried_runtime_keeps_the_plan() -> None:
-    help = runtime_library.load_error(Path("ring", runtime_library.carried_name("0")), "file too short").help
-    assert "compile the plan ring again" in help and "delete" not in help
-
-
 def compile_with_runtime(folder: Path) -> int:
     return main.status(["compile", "allreduce", "--carry-runtime", "-o", str(folder / "plan")])
 

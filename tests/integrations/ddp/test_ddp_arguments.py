@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -217,12 +218,12 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
                 train(wrap, names)
             return
         if "mixed_precision" in names:  # torch can't train with it on a CPU, but relaxc must leave the model alone.
-            with (
-                way.wrapper(names) as wrap,
-                cpu_streams(),
-                pytest.raises(RuntimeError, match="cpu backend doesn't support"),
-            ):
-                train(wrap, names - JOIN.keys())  # An error within join() would leave an all-reduce in flight.
+            without_join = names - JOIN.keys()  # An error within join() would leave an all-reduce in flight.
+            with cpu_streams(), pytest.raises(RuntimeError) as of_torch:
+                train(TorchDDP, without_join)
+            message = re.escape(str(of_torch.value).splitlines()[0])  # It depends on the build of torch.
+            with way.wrapper(names) as wrap, cpu_streams(), pytest.raises(RuntimeError, match=message):
+                train(wrap, without_join)
             return
         wanted, wanted_state = train(TorchDDP, names, way.epochs)
         with way.wrapper(names) as wrap:
