@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from relaxc.base.log import logger
+from relaxc.base.log import logger, warn_once
+from relaxc.comm.failure_detector import ALL_MUST_CALL, CONSENSUS
 from relaxc.worker.base_worker import Phase
 from relaxc.worker.checkpoint_loading import restart_if_loaded
 from relaxc.worker.replica_average import Tensors
@@ -44,6 +45,8 @@ def _average_replicas(worker: Worker, call: str) -> Tensors:
             means = worker.replica_average.average(worker.connection.remaining_groups)
     worker.connection.failures.share_aborted_step()
     if means is not None and not worker.is_step_aborted:
+        if worker.connection.remaining_groups.workers == 1 < worker.connection.groups.workers:
+            warn_once(f"{CONSENSUS} gives this worker its own weights, since the others have ended: {ALL_MUST_CALL}")
         return means
     # A second attempt could wait in vain: other workers may have got the average and gone on.
     logger.warning("consensus() could not average, since the members change: it uses this worker's weights")

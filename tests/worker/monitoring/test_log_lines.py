@@ -14,6 +14,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from cases import one_in
+from folders import DDP_SCRIPTS
+from torchrun import torchrun
 from waiting import HANG, until
 
 from relaxc.comm import failure_detector
@@ -108,7 +110,8 @@ LATE_RANK = r"rank 2 \(in step %d, last active \d+ s ago\)"
     [
         (loops.EXACT, "attach", "attach for rank 2"),
         (loops.EXACT, "step 3", f"an exchange for {LATE_RANK % 3}"),
-        (RING, "consensus", rf"consensus\(\) for {LATE_RANK % 4}"),
+        (RING, "consensus", rf"consensus\(\) for {LATE_RANK % 4}; all workers must call consensus.*"),
+        (ASYNCHRONOUS, "consensus", rf"consensus\(\) for {LATE_RANK % 4}; all workers must call consensus.*"),
         (ASYNCHRONOUS, "step 3", f"an asynchronous exchange for {LATE_RANK % 3}"),
         (ASYNCHRONOUS, "detach", f"a collective call for {LATE_RANK % 4}"),
         *one_in(2, [(spec, "step 2", f"an exchange for {LATE_RANK % 2}") for spec in (loops.CODED, RING)]),
@@ -116,6 +119,12 @@ LATE_RANK = r"rank 2 \(in step %d, last active \d+ s ago\)"
 )
 def test_a_long_wait_is_logged_with_the_awaited_rank(pool, spec: str, place: str, expected: str) -> None:
     pool.run(come_late, 3, spec, place, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", [RING, ASYNCHRONOUS])
+def test_a_rank_that_is_alone_in_consensus_after_the_others_have_exited(spec: str) -> None:
+    assert "all workers must call consensus()" in torchrun(DDP_SCRIPTS / "alone_in_consensus.py", spec)
 
 
 def evaluate_with_batch_norm(rank: int, _workers: int) -> None:
