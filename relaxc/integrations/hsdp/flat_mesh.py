@@ -36,6 +36,10 @@ LIKELY_SPEC = "four_bits"
 
 HAS_DIMENSIONS = "--shards can't split a mesh with dp_mesh_dims, on which the parameters lie"
 HAS_SOME_RANKS = "--shards can't split this mesh, which has only some of the ranks"
+OWN_ALL_REDUCE = (
+    "`relaxc run` has no effect, since the mesh of fully_shard has no dimension for replicas, and the script has "
+    "a hook from set_all_reduce_hook(). If that hook averages between replicas, replace it by a 2-D mesh (HSDP)"
+)
 
 has_warned = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -161,9 +165,16 @@ class ReplicaCosts(NamedTuple):
 
 def suggest_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
     """Call `warn_of_one_replica` once. The `others`, such as a teacher, are sharded models that need memory too."""
+    global has_warned  # noqa: PLW0603
     if has_warned:
         return
-    ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
+    groups = list(fsdp_groups(model).values())
+    if any(group._all_reduce_hook is not None for group in groups):  # noqa: SLF001
+        has_warned = True
+        if dist.get_rank() == 0:
+            warn_once(OWN_ALL_REDUCE)
+        return
+    ranks = getattr(groups[0].mesh_info, "shard_process_group", None)
     warn_of_one_replica(
         ranks,
         lambda: _refuse_unsupported(model),

@@ -25,9 +25,9 @@ FSDP1 = Unsupported(
     "`strategy=fsdp2` in verl, ModelParallelStrategy in Lightning, or fully_shard in your own code",
 )
 BY_HAND = Unsupported(
-    "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard, so the script "
+    "no gradient has gone through DistributedDataParallel or the outermost module of fully_shard, so the script "
     "probably exchanges its gradients by hand",
-    "delete the script's own exchange, and call the model through DistributedDataParallel",
+    "delete the script's own exchange, and let DistributedDataParallel average the gradients",
 )
 OWN_SPEC = Unsupported("the script names a spec itself", "wrap the model in DistributedDataParallel without a spec")
 LIBRARIES = {

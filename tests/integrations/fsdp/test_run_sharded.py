@@ -88,6 +88,12 @@ def test_the_option_splits_a_flat_mesh_into_replicas(shards: str) -> None:
         assert parallel["exchanges"] is None and "has one replica of 2 shards" in parallel["log"]
 
 
+def test_a_script_with_its_own_all_reduce_is_not_told_that_it_has_one_replica() -> None:
+    log = run("--spec allreduce", "plain", "with_own_all_reduce")["with_own_all_reduce"]["log"]
+    assert log.count("has no effect") == 1 and "set_all_reduce_hook()" in log, log
+    assert "one replica" not in log and "--shards" not in log
+
+
 def test_shards_that_do_not_divide_the_ranks_are_refused() -> None:
     assert "RX0490: --shards 3 doesn't divide the 4 ranks" in run("--shards 3", "plain", "flat")["flat"]["error"]
 

@@ -275,6 +275,7 @@ def test_an_unsupported_script_is_named_at_its_first_step() -> None:
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output
         assert ("with relaxc.Exchange" in text) == (name != names[-1])
+    assert "no gradient has gone through" in output, "with no_sync(), the forward passes do go through DDP"
     assert all(name in output for name in ("fsdp_version: 2", "fsdp_config", "strategy=fsdp2", "ModelParallelStrategy"))
     assert NO_EFFECT in output
 

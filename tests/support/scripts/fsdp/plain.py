@@ -284,6 +284,14 @@ def until_switch(model):
     return {"bits": report(model)["bits"], "losses": losses, "plans": of_all_ranks(plans)}
 
 
+def with_own_all_reduce():
+    """Shard within each host, and average between the hosts with a hook."""
+    model = make(HSDP["shard"])
+    for module in (model.embed, model.hidden, model.head, model):
+        module.set_all_reduce_hook(lambda gradients: dist.all_reduce(gradients, group=HSDP.get_group("replicate")))
+    return train(model)
+
+
 def unfinished():
     model = make()
     return train(model, lambda model, step: model.head(model(batch(step), with_head=False).detach()).sum().backward())
