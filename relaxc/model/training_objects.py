@@ -117,6 +117,16 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
+def is_dummy_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether all learning rates are 0. torch's `get_state_dict` makes such a step to create the optimizer's state."""
+    return all(group.get("lr") == 0 for group in optimizer.param_groups)
+
+
+def has_stepped(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the optimizer has the state of an earlier step. Adagrad has a state from the start, with `step` 0."""
+    return any(state.get("step", 1) for state in optimizer.state.values() if isinstance(state, Mapping) and state)
+
+
 def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:
     """Write `settings` into a parameter group. Tensors change in place, since a compiled step may read them."""
     for key, value in settings.items():

@@ -68,7 +68,7 @@ class SharedSkips:
     def __init__(self, optimizers: int, scheduled: ScheduledPlan, connection: Connection) -> None:
         self._by_index: dict[int, OptimizerSkips] = {}
         is_exempt = connection.failures.is_fault_tolerant or scheduled.manifest.has_asynchronous_exchanges
-        if is_exempt or scheduled.schedule.workers == 1 or not scheduled.has_local_gradients:
+        if is_exempt or scheduled.schedule.workers == 1 or not scheduled.manifest.has_local_gradients:
             return
         for index in range(optimizers):
             programs = connection.programs.for_optimizer(index)

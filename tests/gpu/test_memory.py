@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+import io
 from unittest.mock import patch
 
 import fixed_gradients
 import gpu
 import pytest
 import torch
+from families import Training
 from gpu_memory import Weights, added_bytes
 from log_lines import warned
 from matrix_specs import QUANTIZED
@@ -128,3 +131,27 @@ def test_only_kernels_on_a_gpu_warn_of_a_large_block(pool: Pool) -> None:
     ((warning,),) = pool.run(warnings_of_topk, 1, "cuda:0", False)
     assert "524288 elements of embedding" in warning
     assert pool.run(warnings_of_topk, 1, "cuda:0", True) == pool.run(warnings_of_topk, 1, "cpu", False) == [[]]
+
+
+def allocated_after_a_load(rank: int, _workers: int) -> tuple[int, int]:
+    """Return the GPU memory of an optimizer that has loaded a checkpoint with the plan's state, and one without it."""
+    saved = Training("diloco", device=(device := gpu.use_device(rank)))
+    saved.step(0)
+    torch.save(saved.optimizer.state_dict(), file := io.BytesIO())
+    saved.relaxed.detach()
+
+    def allocated(keys: list[str]) -> int:
+        optimizer = torch.optim.AdamW(saved.model.parameters())
+        gc.collect()
+        before = torch.cuda.memory_allocated()
+        state = torch.load(io.BytesIO(file.getvalue()), map_location=device)
+        optimizer.load_state_dict({key: state[key] for key in keys})
+        del state
+        return torch.cuda.memory_allocated() - before
+
+    return allocated(["state", "param_groups", "relaxc"]), allocated(["state", "param_groups"])
+
+
+def test_a_loaded_state_does_not_stay_on_the_gpu(pool: Pool) -> None:
+    with_state, without = pool.run(allocated_after_a_load, 2)[0]
+    assert with_state == without > 0

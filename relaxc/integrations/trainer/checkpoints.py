@@ -64,7 +64,8 @@ class Checkpoints:
         member, state, identity = self._membership, self._trainer.state, Path(checkpoint, IDENTITY_FILE)
         member.saved_identity = identity.read_text() if identity.exists() else ""
         if (entry := Path(checkpoint, PLAN_STATE_FILE.format(member.replica))).exists():
-            state_dict_hook_of(self._trainer.optimizer.optimizer).note_load(torch.load(entry, "cpu", weights_only=True))
+            optimizer = self._trainer.optimizer.optimizer
+            state_dict_hook_of(optimizer).note_load(optimizer, torch.load(entry, "cpu", weights_only=True))
         if state.global_step >= state.max_steps:  # This host makes no step, so it never joins.
             refuse_foreign_checkpoint(member, state.global_step)
 

@@ -4,7 +4,7 @@ The value of this key is the optimizer's *entry*, not an `Entry` of tensor_entri
 worker/checkpoint_saving.py makes it, and entry_format.py reads it.
 
 A script may load its optimizer before a plan is attached. So once `note_loads` has run, each optimizer keeps the
-entry that it has loaded, until a plan takes it.
+entry that it has loaded, until a plan takes it or the optimizer steps.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from functools import cache, cached_property, partial, wraps
 from inspect import isfunction
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from relaxc.base.patches import patch
-from relaxc.base.torch_compat.objects import STATE_DICT_HOOKS, all_parameters
-from relaxc.model.training_objects import parameters_of
+from relaxc.base.torch_compat.objects import STATE_DICT_HOOKS, all_parameters, never_compiled
+from relaxc.base.torch_compat.tensors import tree_map_only
+from relaxc.model.training_objects import is_dummy_step, parameters_of
 
 KEY = "relaxc"
 Saved = Mapping[str, Any]
@@ -67,6 +68,7 @@ class StateDictHook:
         """The entries that the script has loaded, until their plans restart from them."""
         self.make_entry: dict[int, Callable[[], LazySavedState | None]] = {}
         """A function for each plan that is attached."""
+        self._watches_steps = False
 
     def __call__(self, _optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         entries = {} if ANY_SLOT in self.loaded else {slot: make() for slot, make in self.make_entry.items()}
@@ -79,15 +81,25 @@ class StateDictHook:
         else:
             state_dict[KEY] = LazySavedState(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
-    def note_load(self, state_dict: Mapping[str, Any]) -> None:
+    def note_load(self, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> None:
+        """Keep the entry of a loaded `state_dict` on the CPU. Trainer and others load checkpoints onto the GPU."""
         entry = state_dict.get(KEY, {})
-        saved = entry.value if isinstance(entry, LazySavedState) else entry
+        saved: Saved = tree_map_only(Tensor, Tensor.cpu, entry.value if isinstance(entry, LazySavedState) else entry)
         if BY_SLOT in saved:
             self.loaded = dict(saved[BY_SLOT])
         elif self.make_entry:
             self.loaded = dict.fromkeys(self.make_entry, saved)
         else:
             self.loaded = {ANY_SLOT: saved} if saved else {}
+        if self.loaded and not self.make_entry and not self._watches_steps:
+            self._watches_steps = True
+            optimizer.register_step_post_hook(self._drop_unused_entry)
+
+    @never_compiled
+    def _drop_unused_entry(self, optimizer: Optimizer, *_: Any) -> None:
+        """Free an entry that no plan has taken, as in automatic mode. Each later checkpoint would carry it."""
+        if not self.make_entry and not is_dummy_step(optimizer):
+            self.loaded = {}
 
 
 def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
@@ -148,7 +160,7 @@ def note_loads() -> None:
     def load_and_note(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         load(optimizer, state_dict)
         if (hook := state_dict_hook_of(optimizer) if KEY in state_dict else _find_hook(optimizer)) is not None:
-            hook.note_load(state_dict)
+            hook.note_load(optimizer, state_dict)
 
     patch(Optimizer, "Optimizer.load_state_dict", load_and_note)
     _note_loads_of_subclass(Optimizer)
@@ -168,7 +180,7 @@ def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
         state_dict = next(iter((*args, *kwargs.values())), None)
         # A wrapper may nest the dictionary of its inner optimizer, and the wrapper of accelerate has no hooks.
         if isinstance(state_dict, Mapping) and KEY in state_dict and STATE_DICT_HOOKS in vars(optimizer):
-            state_dict_hook_of(optimizer).note_load(state_dict)
+            state_dict_hook_of(optimizer).note_load(optimizer, state_dict)
         return result
 
     patch(owner, "Optimizer.load_state_dict", load_and_note)

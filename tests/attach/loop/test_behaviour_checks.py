@@ -262,5 +262,6 @@ def test_a_later_load_of_one_replica_is_refused_if_replicas_differ(pool: Pool, f
 
 def test_a_checkpoint_with_a_key_for_each_replica(pool: Pool, tmp_path: Path) -> None:
     assert pool.run(resumed, 2, "diloco", str(tmp_path / "a"), ("model", "optimizer")) == [("", [])] * 2
-    for code, (text,) in pool.run(resumed, 2, "diloco", str(tmp_path / "b"), ("model",)):
-        assert not code and "another state of the optimizer" in text
+    first, (code, (text,)) = pool.run(resumed, 2, "diloco", str(tmp_path / "b"), ("model",))
+    assert first == ("", []), "the checkpoint has the optimizer of the first replica"
+    assert not code and "another state of the optimizer" in text

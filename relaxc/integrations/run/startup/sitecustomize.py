@@ -1,4 +1,4 @@
-"""An import hook that patches torch, accelerate and DeepSpeed. It imports relaxc only along with them.
+"""An import hook that patches torch and some libraries. It imports relaxc only along with them.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
@@ -14,8 +14,8 @@ import sys
 PATCHES = {
     "torch": ("run.patch_ddp", "replace_ddp"),
     "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "patch_fully_shard"),
-    "torch.distributed.checkpoint._dedup_save_plans": ("fsdp.patch", "save_first_replica"),
     "accelerate.accelerator": ("run.patch_accelerate", "time_gather"),
+    "safetensors.torch": ("run.patch_safetensors", "leave_out_plan_state"),
     "deepspeed": ("deepspeed.patch", "patch_deepspeed"),
 }
 """Maps a module to the module and function in relaxc.integrations that patch it at the end of its import."""

@@ -1,0 +1,63 @@
+"""Loads a checkpoint if there is one, wraps the model, trains and saves. The variable HABITS has a list of words."""
+
+import os
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file, save_file
+from torch.nn.parallel import DistributedDataParallel
+
+HABITS, FILE, TENSORS = os.environ["HABITS"].split(), Path("checkpoint.pt"), "optimizer.safetensors"
+if "early_import" in HABITS:
+    from relaxc import DistributedDataParallel
+
+
+def flat(tree, path=()):
+    """Return the leaves of nested dictionaries by their paths."""
+    if not isinstance(tree, dict):
+        return {"/".join(map(str, path)): tree}
+    return {name: leaf for key, branch in tree.items() for name, leaf in flat(branch, (*path, key)).items()}
+
+
+def save():
+    state = optimizer.state_dict()
+    if "safetensors" in HABITS:
+        groups = state.pop("param_groups")
+        save_file(flat(state), TENSORS)
+        state = {"param_groups": groups, "state": {}}
+    torch.save((net.state_dict(), state), FILE)
+
+
+def load():
+    weights, state = torch.load(FILE)
+    for name, tensor in load_file(TENSORS).items() if "safetensors" in HABITS else ():
+        _, index, key = name.split("/")
+        state["state"].setdefault(int(index), {})[key] = tensor
+    net.load_state_dict(weights)
+    optimizer.load_state_dict(state)
+
+
+dist.init_process_group("gloo")
+net = model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.AdamW(net.parameters())
+if FILE.exists():
+    load()
+if "attach" in HABITS:
+    import relaxc
+
+    relaxed = relaxc.compile("late_updates").attach(net, optimizer)
+elif "late_import" in HABITS:
+    import relaxc
+
+    model = relaxc.DistributedDataParallel(net, spec="late_updates")
+else:
+    model = DistributedDataParallel(net, **({"spec": "late_updates"} if "early_import" in HABITS else {}))
+for _ in range(5):
+    model.forward(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+if dist.get_rank() == 0:
+    save()
+    print("steps:", int(optimizer.state[net.bias]["step"]))
+dist.barrier()

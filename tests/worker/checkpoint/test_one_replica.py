@@ -1,0 +1,67 @@
+"""A checkpoint of torch.distributed.checkpoint has the weights and both moments of one replica, never a mix."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from cases import pairs, some_of
+from families import FAMILIES
+from folders import DDP_SCRIPTS
+from torchrun import on_two_workers, output_of, start_command
+
+ENTRIES = ("wrapper", "attach", "run")
+EQUAL_REPLICAS = ("exact", "compressed", "delayed")
+DIFFER = "replicas differ: True"
+SaveAndLoad = Callable[..., str]
+
+
+@pytest.fixture
+def save_and_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SaveAndLoad:
+    def run(entry: str, spec: str, way: str = "plain") -> str:
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("CASE", json.dumps([entry, spec, way]))
+        monkeypatch.setenv("WORKERS", "4" if entry == "hsdp" else "2")
+        prefix = [sys.executable, "-m", "relaxc", "run", "--spec", spec, "--"] if entry == "run" else []
+        return output_of(start_command(*prefix, *on_two_workers(DDP_SCRIPTS / "distributed_checkpoint.py")))
+
+    return run
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("family", "entry"), pairs(FAMILIES, ENTRIES))
+def test_each_family_saves_one_replica(save_and_load: SaveAndLoad, family: str, entry: str) -> None:
+    assert (DIFFER in save_and_load(entry, FAMILIES[family])) == (family not in EQUAL_REPLICAS)
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize("spec", ["late_updates", "late_signs", "low_rank", "compress=8bit, topology=ring, delay=2"])
+def test_each_recommended_spec_saves_one_replica(save_and_load: SaveAndLoad, spec: str) -> None:
+    assert (DIFFER in save_and_load("wrapper", spec)) == (spec != "low_rank")
+
+
+@pytest.mark.parametrize("entry", some_of(ENTRIES, "wrapper"))
+def test_the_moments_may_differ_although_the_weights_are_equal(save_and_load: SaveAndLoad, entry: str) -> None:
+    assert DIFFER in save_and_load(entry, "relax with local_sgd { period = 1 }")
+
+
+@pytest.mark.parametrize("entry", some_of(ENTRIES, "attach"))
+def test_a_save_after_detach(save_and_load: SaveAndLoad, entry: str) -> None:
+    assert DIFFER in save_and_load(entry, FAMILIES["local"], "detached")
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("entry", "way"),
+    [
+        *(("hsdp", way) for way in ("plain", "planner", "lightning", "THREAD", "PROCESS")),
+        *((entry, "PROCESS") for entry in ("wrapper", "run")),
+    ],
+)
+def test_the_ways_of_torchtitan_lightning_and_accelerate(save_and_load: SaveAndLoad, entry: str, way: str) -> None:
+    assert DIFFER in save_and_load(entry, FAMILIES["local"], way)
