@@ -164,6 +164,12 @@ class AutotunedDdpModel:
         elif self.hook is not None:
             self._script_hook_reason = unsupported_hook_reason(hook, state, self.hook.group)
 
+    def before_forward(self, _wrapper: Any, _args: tuple[Any, ...], _kwargs: dict[str, Any]) -> None:
+        """Do nothing, since the autotuner's plans need only the gradients."""
+
+    def after_forward(self, _output: Any) -> None:
+        """Do nothing, for the same reason."""
+
 
 def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the arguments of `Plan.attach` that an autotuned plan doesn't need."""

@@ -21,6 +21,7 @@ HABITS = (
     Row(CALL, NEW_OPTIMIZER),
     Row(CALL, "optimizer.load_state_dict(optimizer.state_dict())"),
     Row(CALL, "reload(model)"),
+    Row(CALL, "reload_distributed(model, optimizer)"),
     Row(CALL, "resharded(model).LAYER.requires_grad_(False)"),
     Row(CALL, "resharded(model).requires_grad_(True)"),
     Row(CALL, f"resharded(model).requires_grad_(True); {NEW_OPTIMIZER}"),
@@ -30,6 +31,10 @@ HABITS = (
     Row(PASSES, "backward(model)\nnn.utils.clip_grad_norm_(resharded(model).parameters(), 0.5)"),
     Row(PASSES, "backward(model)\noptimizer.zero_grad(set_to_none=False)\nbackward(model)"),
     Row(PASSES, "(penalty(model) + loss(model)).backward()"),
+)
+HABITS_OF_DDP = (
+    Row(PASSES, "backward(model.forward)"),
+    Row(SETUP, "backward = lambda model, **arguments: loss(getattr(model, 'forward', model), **arguments).backward()"),
 )
 HABITS_OF_FSDP = (
     Row(CALL, f"reload(model, assign=True); {NEW_OPTIMIZER}"),
@@ -56,7 +61,7 @@ def first_lines(kind: str, layout: tuple[int, ...], arguments: list[str], setup:
 
 def allowed_rows(kind: str, layout: tuple[int, ...], draw: random.Random) -> list[Row]:
     rows = [row for name, row in (DDP if kind == "ddp" else FSDP).items() if name in installed_names()]
-    rows += 2 * (HABITS if kind == "ddp" else HABITS + HABITS_OF_FSDP)
+    rows += 2 * (HABITS + (HABITS_OF_DDP if kind == "ddp" else HABITS_OF_FSDP))
     if kind == "shards":
         # The guide allows `set_requires_all_reduce` only for plain accumulation, so no random line may come between.
         rows = [

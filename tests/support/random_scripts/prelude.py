@@ -1,10 +1,12 @@
 """The model and the functions that a script uses. None of them knows of relaxc."""
 
 import itertools
+import tempfile
 from contextlib import suppress
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
@@ -122,6 +124,20 @@ def reload(model, between=lambda net: None, **arguments):
     state = {name: 0.99 * value for name, value in net.state_dict().items()}
     between(net)
     net.load_state_dict(state, **arguments)
+
+
+def reload_distributed(model, optimizer):
+    """Save the model and the optimizer through torch.distributed.checkpoint, and load them again."""
+    net = resharded(model)
+    state = {"model": net.state_dict(), "optimizer": optimizer.state_dict()}
+    with tempfile.TemporaryDirectory() as own_folder:
+        dist.broadcast_object_list(folder := [own_folder])
+        # The ranks' buffers differ, and by default the mesh would decide whose buffer is saved.
+        dcp.save(state, checkpoint_id=folder[0], planner=dcp.DefaultSavePlanner(dedup_save_to_lowest_rank=True))
+        dcp.load(state, checkpoint_id=folder[0])
+        dist.barrier()
+    net.load_state_dict(state["model"])
+    optimizer.load_state_dict(state["optimizer"])
 
 
 def replace_parameters(model):
