@@ -11,11 +11,11 @@ import torch.distributed as dist
 from task import batches, classifier, report, split
 from torch.nn import functional
 
-import relaxc
+from relaxc import DistributedDataParallel
 
 dist.init_process_group("gloo")
 training, held_out = split()
-model = relaxc.DistributedDataParallel(classifier(), spec="build/gradients")
+model = DistributedDataParallel(classifier(), spec="build/gradients")
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
 for x, y in islice(batches(training, dist.get_rank()), 200):

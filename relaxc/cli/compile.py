@@ -67,7 +67,7 @@ def compile(
     if verbose and targets is not None:
         for line in _registers(built, targets):
             print(line)
-    print(f"embed it in place of DistributedDataParallel:\n  {plan_summary.embedding_line(folder)}")
+    print("embed it in place of torch's DistributedDataParallel:", *plan_summary.embedding_lines(folder), sep="\n  ")
     return spec_commands.OK
 
 

@@ -56,7 +56,8 @@ def test_the_kernels_the_bytes_the_transport_and_the_embedding_are_named(
     assert status(["compile", spec, "-o", "plan"]) == 0
     out = capsys.readouterr().out
     assert re.search(rf"\n  kernels: +{kernels}.*\n  sends: +{sends}.*\n  transport: {transport}", out), out
-    (folder,) = re.findall(r'\n  model = relaxc.DistributedDataParallel\(model, spec="(.*)"\)\n$', out)
+    assert "\n  from relaxc import DistributedDataParallel\n" in out
+    (folder,) = re.findall(r'\n  model = DistributedDataParallel\(model, spec="(.*)"\)\n$', out)
     assert is_plan(folder) and "bucket" not in out
 
 
