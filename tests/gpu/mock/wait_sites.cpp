@@ -1,6 +1,5 @@
 #include "wait_sites.h"
 
-#include <dlfcn.h>
 #include <execinfo.h>
 #include <link.h>
 
@@ -16,24 +15,44 @@
 namespace mock_gpu {
 namespace {
 
+struct Library {
+  std::string path;
+  uint64_t base = 0, size = 0;  // in memory
+};
+
 struct Sites {
   std::mutex mutex;
-  std::string library;               // empty if no test watches
+  Library library;                   // its size is 0 if no test watches
   std::set<uint64_t> seen, ignored;  // return addresses, relative to the library
 };
+
+// _dl_find_object would be simpler, but the C library that comes with conda's g++ lacks it.
+Library find_library(const char* path) {
+  Library found{path};
+  dl_iterate_phdr(
+      [](dl_phdr_info* loaded, size_t, void* data) {
+        Library& library = *static_cast<Library*>(data);
+        if (library.path.empty() || library.path != loaded->dlpi_name) return 0;
+        library.base = loaded->dlpi_addr;
+        for (const auto& segment : std::span(loaded->dlpi_phdr, loaded->dlpi_phnum))
+          library.size = std::max<uint64_t>(library.size, segment.p_vaddr + segment.p_memsz);
+        return 1;
+      },
+      &found);
+  return found;
+}
 
 }  // namespace
 
 bool is_ignored_wait() {
   Sites& sites = immortal<Sites>();
   std::lock_guard lock(sites.mutex);
-  if (sites.library.empty()) return false;
+  if (sites.library.size == 0) return false;
   void* stack[32];
   bool is_ignored = false;
   for (void* address : std::span(stack, backtrace(stack, std::size(stack)))) {
-    dl_find_object found;
-    if (_dl_find_object(address, &found) != 0 || sites.library != found.dlfo_link_map->l_name) continue;
-    const uint64_t offset = reinterpret_cast<uint64_t>(address) - found.dlfo_link_map->l_addr;
+    const uint64_t offset = reinterpret_cast<uint64_t>(address) - sites.library.base;
+    if (offset >= sites.library.size) continue;
     sites.seen.insert(offset);
     is_ignored |= sites.ignored.contains(offset);
   }
@@ -44,7 +63,7 @@ bool is_ignored_wait() {
 extern "C" void mock_gpu_watch_waits(const char* library, const uint64_t* ignored, size_t count) {
   Sites& sites = immortal<Sites>();
   std::lock_guard lock(sites.mutex);
-  sites.library = library;
+  sites.library = find_library(library);
   sites.seen.clear();
   sites.ignored = {ignored, ignored + count};
 }
