@@ -22,7 +22,7 @@ from run import uses_card
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 from environments import NEWEST
 
-UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
+UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusolver", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
 CUOBJDUMP = "nvidia-cuda-cuobjdump==13.2.86"
 """Extracts the PTX of NCCL for the mock GPU."""
@@ -58,7 +58,7 @@ def main(folder: Path) -> None:
     else:
         install(folder, "--no-deps", *torch.split())
         install(folder, CUOBJDUMP, *libraries_for_mock_gpu(packages))
-        replace_unused_libraries(packages / "torch" / "lib")
+        replace_unused_libraries(packages)
     (packages / "development.pth").write_text(sysconfig.get_path("purelib"))
     stamp.write_text(wanted)
 
@@ -77,9 +77,13 @@ def libraries_for_mock_gpu(packages: Path) -> list[str]:
     return [re.sub(r"\[.*\]", "[cccl,crt,cudart,cupti,nvrtc]", line) for line in kept]
 
 
-def replace_unused_libraries(folder: Path) -> None:
-    """Give the libraries of torch in `folder` one library whose functions all fail, under each name that they need."""
-    libraries = sorted(folder.glob("libtorch*.so"))
+def replace_unused_libraries(packages: Path) -> None:
+    """Give the torch in `packages` one library whose functions all fail, under each name that it needs.
+
+    torch preloads the first library of such a name that it finds in a package `nvidia`. The development environment
+    may have one for another version of torch, so the library also gets into the package `nvidia` of this environment.
+    """
+    libraries = sorted(packages.glob("torch/lib/libtorch*.so"))
     symbols = set(re.findall(r" U (\w+)@*(\S*)", output_of("nm", "--dynamic", "--undefined-only", *libraries)))
     unused = {(name, version) for name, version in symbols if name.startswith(UNUSED_FUNCTIONS)}
     needed = set(re.findall(r"Shared library: \[(.*)\]", output_of("readelf", "--dynamic", *libraries)))
@@ -88,9 +92,10 @@ def replace_unused_libraries(folder: Path) -> None:
         source.write_text("".join(f"int {name}(void) {{ return 1; }}\n" for name in dict(unused)))
         versions.write_text("".join(f"{version} {{}};\n" for version in {version for _, version in unused} - {""}))
         output_of("g++", "-x", "c", "-shared", "-fPIC", source, f"-Wl,--version-script={versions}", "-o", library)
-        for name in needed:
-            if name.startswith(UNUSED_LIBRARIES):
-                shutil.copy(library, folder / name)
+        for folder in (packages / "torch" / "lib", *packages.glob("nvidia/cu[0-9]*/lib")):
+            for name in needed:
+                if name.startswith(UNUSED_LIBRARIES):
+                    shutil.copy(library, folder / name)
 
 
 def output_of(*command: str | Path) -> str:
