@@ -156,6 +156,7 @@ def test_a_wrong_value_of_an_option_gets_the_right_option(
 
 def test_a_command_may_have_its_own_double_dash() -> None:
     assert parse_arguments(["run", "--spec", "bf16", "env", "--", "true"])["command"] == ["env", "--", "true"]
+    assert parse_arguments(["run", "--spec", "bf16", "A=1", "env", "--", "true"])["command"] == ["env", "--", "true"]
 
 
 @pytest.mark.parametrize("options", ["run", "predict --network 1Gbps --hosts 2"])
@@ -187,3 +188,8 @@ def test_a_spec_that_is_given_as_text_has_the_same_name_as_in_python() -> None:
     assert status(["compile", TEXT]) == 0
     plans = (relaxc.load("of_run"), relaxc.load("build/text"), relaxc.compile(TEXT))
     assert {plan.manifest.spec for plan in plans} == {pipeline.TEXT}
+
+
+def test_the_store_does_not_take_a_default_port_of_torchrun() -> None:
+    """The store also listens on the next port."""
+    assert {(port := parse_arguments(["store"])["port"]), port + 1}.isdisjoint({29400, 29500})
