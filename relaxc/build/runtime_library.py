@@ -30,7 +30,6 @@ from relaxc.errors import BuildError
 MODULE = "relaxc_runtime"
 """The name of the extension module that runtime/binding/ defines."""
 LIBRARIES = ("torch", "torch_cpu", "torch_python", "c10")
-"""Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
 HEADERS = ("include/torch/csrc/utils/pybind.h", "include/pybind11/pybind11.h")
 """Headers that the runtime includes. pip's torch has both in its package, and conda's has one or none there."""
 

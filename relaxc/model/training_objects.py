@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -44,6 +44,8 @@ class TrainingObjects:
     """The parameters that the plan serves. None stands for all parameters that require gradients."""
     keeps_buffers: bool = False
     """Whether the attach leaves the model's buffers alone, instead of giving them the values of rank 0."""
+    loss_scale: Callable[[], float] = lambda: 1.0
+    """Returns the loss scale of a framework that scales the loss without a GradScaler."""
 
     @property
     def has_model(self) -> bool:

@@ -10,6 +10,7 @@ from relaxc.base.log import warn_once
 from relaxc.errors import BuildError
 
 OLDEST_TORCH = (2, 7)
+"""Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
 NEWEST_TORCH = (2, 16)
 
 
