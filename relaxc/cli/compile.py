@@ -12,6 +12,7 @@ from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import plan_summary, spec_commands
 from relaxc.cli.model_options import load_model
 from relaxc.compiler import driver, pipeline
+from relaxc.compiler.analysis.encodings import large_block_warnings
 from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.plan.manifest import decode
 from relaxc.plan.schedule.plan_schedule import unused_statements
@@ -54,6 +55,7 @@ def compile(
     print(f"{folder}: compiled {source.name}")
     checked, manifest = pipeline.to_spec(source, settings), decode((built / MANIFEST).read_bytes())
     spec_commands.print_completed_statements(checked)
+    spec_commands.show(large_block_warnings(pipeline.to_checked(checked).program))
     for warning in guess_warnings(manifest, parameters or (), trace):
         sys.stderr.write(f"warning: {warning}\n")
     for statement in unused_statements(manifest, parameters) if parameters else ():

@@ -148,7 +148,7 @@ def _selector_warnings(program: CheckedProgram, simulation: Simulation) -> list[
 
 def _optimizer_warnings(program: CheckedProgram, simulation: Simulation) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
-    from relaxc.compiler.check.clauses import COMPENSATED_DELAY
+    from relaxc.compiler.spec.library import COMPENSATED_DELAY
     from relaxc.plan.parameters import assign
     from relaxc.plan.weight_prediction import momentum_warnings
 

@@ -15,7 +15,7 @@ from benchmarks.support.identity import identity
 from benchmarks.support.results import Results
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
-from relaxc.compiler.check.check import cautions_of
+from relaxc.compiler.check.check import CAUTION_CODE
 from relaxc.predict.efficiency import ALONE, all_measured, measured, shipped
 
 EXPORT = "run `python -m benchmarks.convergence.export` and commit what it writes"
@@ -56,7 +56,8 @@ def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
 
 @pytest.mark.parametrize("name", NO_BETTER_THAN_ONE_WORKER)
 def test_a_spec_warns_if_one_worker_does_as_well(name: str) -> None:
-    assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), "add a comment `# Caution: ...` with a remedy"
+    spec = pipeline.to_spec(pipeline.read_spec(name), {})
+    assert CAUTION_CODE in {each.code for each in spec.warnings}, "add a comment `# Caution: ...` with a remedy"
 
 
 @pytest.mark.parametrize(("loss", "steps"), [(3.0, 100), (2.5, 200), (1.75, 800), (4.0, 25), (1.0, 6400)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relaxc.compiler.ir.program import Program
+from relaxc.compiler.lowering.expressions import Codecs
 from relaxc.compiler.lowering.lower import lower_uses
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Collector
@@ -11,6 +12,6 @@ from relaxc.compiler.syntax.diagnostics import Collector
 def lower(spec: Spec) -> Program:
     """Return the program of `spec`. Raises SpecError with all errors in text order."""
     report = Collector()
-    program = lower_uses(spec.uses, report)
+    program = lower_uses(spec.uses, Codecs(report), report)
     report.finish()
     return program

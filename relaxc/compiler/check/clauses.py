@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from relaxc.compiler.check.weights import WeightClauses
 from relaxc.compiler.spec.builtins import FITTED
 from relaxc.compiler.spec.expression_reader import ValueReader
+from relaxc.compiler.spec.library import COMPENSATED_DELAY
 from relaxc.compiler.spec.params import fold, number_node
 from relaxc.compiler.spec.spec import Async, Feedback, FileNames
 from relaxc.compiler.syntax import tree
@@ -20,7 +21,6 @@ from relaxc.compiler.syntax.diagnostics import Collector
 
 Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
-COMPENSATED_DELAY = "gradients_late"
 """The algorithm of `relax gradients` with a delay and weight prediction."""
 FITTED_WIDTHS = (2, 3, 4)
 """The widths that stand for `fitted` in `relax gradients`. With so few bits, a code of fixed length rounds the

@@ -1,4 +1,4 @@
-"""Exchanged numbers and `push`: types, errors and paths."""
+"""Exchanged numbers and push-sum: types, errors and paths."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def codes(text: str) -> list[str]:
 # --- parameter scalars
 
 
-@pytest.mark.parametrize("exchange", ["mean(m)", "sum(m)", "mix(m, ring)", "push(m, exponential)"])
+@pytest.mark.parametrize("exchange", ["mean(m)", "sum(m)", "mix(m, ring)", "mix(m, exponential)"])
 def test_a_state_that_receives_an_exchanged_number_is_a_parameter_scalar(exchange: str) -> None:
     (body,) = program(algorithm(f"step m = {exchange} weight *= m", "state m = 1")).bodies
     assert [state.shape for state in body.states] == ["parameter_scalar"]
@@ -62,8 +62,9 @@ def test_the_masses_of_all_workers_add_up_to_their_number(tmp_path: Path) -> Non
     """On an unbalanced graph they converge to an eigenvector of the matrix, by which value / mass divides."""
     (tmp_path / "links").write_text("0 1\n1 2\n2 0\n0 2")
     text = f"""algorithm a(graph = arrows("{tmp_path}/links")) {{ state mass = 1  state raw = weight
-      raw = push(raw, graph)  mass = push(mass, graph)  weight = raw / mass }} relax with a"""
-    assert codes(text) == []
+      raw = mix(raw, graph)  mass = mix(mass, graph)  weight = raw / mass }} relax with a"""
+    assert codes(text) == ["RX0336"], "it has no `step`"
+    assert "RX0364" in codes(text.replace("mix(mass,", "mix(mass + grad ^ 2,")), "a second moment is not a mass"
     interpreter = Interpreter(program(text), [Parameter(0, "p", (2,), "f64")], 3)
     for worker in range(3):
         interpreter._stores[0].states["raw"][worker][:] = worker
@@ -126,11 +127,11 @@ def test_a_mix_over_an_unbalanced_graph_is_an_error(tmp_path: Path) -> None:
 
 
 PUSHES = {
-    "step weight = push(weight, G)": ["RX0362"],
-    "step m = push(m, G) weight = push(weight, G)": ["RX0362"],
-    "step m = push(m, G) weight = push(weight * m, G) / m": [],
-    "step let share = push(m, G) m = share weight = push(weight * m, G) * (1 / share)": [],
-    "step m = push(m, G) let s = m ^ -1 weight = push(weight, G) * s": [],
+    "step weight = mix(weight, G)": ["RX0364"],
+    "step m = mix(m, G) weight = mix(weight, G)": ["RX0364"],
+    "step m = mix(m, G) weight = mix(weight * m, G) / m": [],
+    "step let share = mix(m, G) m = share weight = mix(weight * m, G) * (1 / share)": [],
+    "step m = mix(m, G) let s = m ^ -1 weight = mix(weight, G) * s": [],
 }
 
 
@@ -139,29 +140,17 @@ def test_a_push_without_its_mass_is_reported(statements: str, tmp_path: Path) ->
     (tmp_path / "links").write_text("0 1\n1 2\n2 0\n0 2")
     text = algorithm(statements.replace("G", f'arrows("{tmp_path}/links")'), "state m = 1")
     assert [code for code in codes(text) if code != "RX0110"] == PUSHES[statements]
-    assert "RX0362" not in codes(algorithm(statements.replace("G", "exponential"), "state m = 1"))
+    assert "RX0364" not in codes(algorithm(statements.replace("G", "exponential"), "state m = 1"))
 
 
-def test_adding_up_pushes_over_changing_neighbours_is_an_error() -> None:
-    text = algorithm("step s += push(weight, one_peer_exponential) weight = s", "state s = 0")
-    assert codes(text) == ["RX0314"]
-    assert codes(text.replace("one_peer_exponential", "exponential")) == []
-    assert codes("relax with osgp") == []
-
-
-def test_delayed_pushes_of_weights_are_checked_like_delayed_mixes() -> None:
-    text = algorithm("let m = push(weight, ring) - weight after 1 { weight += m } step")
-    assert codes(text) == codes(text.replace("push", "mix")) == ["RX0330"]
-
-
-def test_pushed_gradients_are_not_averaged() -> None:
-    assert codes(algorithm("grad = push(grad, ring) step")) == ["RX0332"]
+def test_mixed_gradients_are_not_averaged() -> None:
+    assert codes(algorithm("grad = mix(grad, ring) step")) == ["RX0332"]
 
 
 def test_errors_in_an_arrows_file_name_the_line(tmp_path: Path) -> None:
     (tmp_path / "links").write_text("0 1 0.9\n0 2 0.9")
-    text = algorithm(f'step weight = push(weight, arrows("{tmp_path}/links"))')
+    text = algorithm(f'step weight = mix(weight, arrows("{tmp_path}/links"))')
     (error,) = found(text)
     assert error.code == "RX0213" and "line 2" in error.message and "0.9" not in (error.help or "")
-    assert [d.code for d in found(algorithm('step weight = push(weight, arrows("no/such")) '))] == ["RX0213"]
-    assert [d.code for d in found(algorithm("step weight = push(weight, arrows)"))] == ["RX0107"]
+    assert [d.code for d in found(algorithm('step weight = mix(weight, arrows("no/such")) '))] == ["RX0213"]
+    assert [d.code for d in found(algorithm("step weight = mix(weight, arrows)"))] == ["RX0107"]

@@ -42,6 +42,7 @@ class Known:
     statistics_states: tuple[str, ...] = ()
     has_replicated_gradient: bool = False
     has_replicated_optimizer: bool = False
+    compensates_delay: bool = False
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
