@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.attach.attached_plan import AttachedPlan
-from relaxc.attach.distributed_checkpoint import save_first_replica
+from relaxc.attach.distributed_checkpoint import patch_to_save_first_replica
 from relaxc.attach.loop_hooks import attach_to_model
 from relaxc.attach.start import log_attach, start_worker
 from relaxc.build.plan_directory import MANIFEST, read_plan
@@ -40,15 +40,18 @@ class Plan:
     folder: Path | None = None
 
     def __post_init__(self) -> None:
+        self._patch_checkpointing()
+
+    def _patch_checkpointing(self) -> None:
         """Prepare the process for checkpoints, which a script may save and load before it attaches the plan."""
         note_loads()
         if self.manifest.has_local_gradients or not self.manifest.keeps_replicas_equal:
-            save_first_replica()
+            patch_to_save_first_replica()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Prepare this process too, since a spawned worker may only get a pickle of the plan."""
         vars(self).update(state)
-        self.__post_init__()
+        self._patch_checkpointing()
 
     def attach(
         self,

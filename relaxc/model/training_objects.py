@@ -125,8 +125,9 @@ def is_dummy_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def has_stepped(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether the optimizer has the state of an earlier step. Adagrad has a state from the start, with `step` 0."""
-    return any(state.get("step", 1) for state in optimizer.state.values() if isinstance(state, Mapping) and state)
+    """Whether the optimizer has the state of earlier steps. A `step` of 1 may only count a dummy step."""
+    states = (state for state in optimizer.state.values() if isinstance(state, Mapping) and state)
+    return any("step" not in state or (torch.as_tensor(state["step"]) > 1).any() for state in states)
 
 
 def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:

@@ -45,8 +45,8 @@ def _average_replicas(worker: Worker, call: str) -> Tensors:
             means = worker.replica_average.average(worker.connection.remaining_groups)
     worker.connection.failures.share_aborted_step()
     if means is not None and not worker.is_step_aborted:
-        if worker.connection.remaining_groups.workers == 1 < worker.connection.groups.workers:
-            warn_once(f"{CONSENSUS} gives this worker its own weights, since the others have ended: {ALL_MUST_CALL}")
+        if worker.connection.groups.workers > 1 and worker.connection.remaining_groups.workers == 1:
+            warn_once(f"{CONSENSUS} uses only this worker's weights, since the others have exited: {ALL_MUST_CALL}")
         return means
     # A second attempt could wait in vain: other workers may have got the average and gone on.
     logger.warning("consensus() could not average, since the members change: it uses this worker's weights")

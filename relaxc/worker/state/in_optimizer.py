@@ -82,7 +82,10 @@ class StateDictHook:
             state_dict[KEY] = LazySavedState(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
     def note_load(self, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> None:
-        """Keep the entry of a loaded `state_dict` on the CPU. Trainer and others load checkpoints onto the GPU."""
+        """Store the entry of a loaded `state_dict` until a plan uses it.
+
+        The entry moves to the CPU, since Trainer loads checkpoints onto the GPU.
+        """
         entry = state_dict.get(KEY, {})
         saved: Saved = tree_map_only(Tensor, Tensor.cpu, entry.value if isinstance(entry, LazySavedState) else entry)
         if BY_SLOT in saved:
@@ -91,13 +94,13 @@ class StateDictHook:
             self.loaded = dict.fromkeys(self.make_entry, saved)
         else:
             self.loaded = {ANY_SLOT: saved} if saved else {}
-        if self.loaded and not self.make_entry and not self._watches_steps:
+        if self.loaded and not self._watches_steps:
             self._watches_steps = True
             optimizer.register_step_post_hook(self._drop_unused_entry)
 
     @never_compiled
     def _drop_unused_entry(self, optimizer: Optimizer, *_: Any) -> None:
-        """Free an entry that no plan has taken, as in automatic mode. Each later checkpoint would carry it."""
+        """Free an entry that no plan has used, as in automatic mode. Otherwise each later checkpoint would have it."""
         if not self.make_entry and not is_dummy_step(optimizer):
             self.loaded = {}
 

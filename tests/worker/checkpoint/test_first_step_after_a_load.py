@@ -19,14 +19,14 @@ from torchrun import on_two_workers, output_of, start_command
 
 import relaxc
 
-ANEW = "the plan starts anew from the weights in the model, since the optimizer has the state of earlier steps"
+ANEW = "the plan starts anew from the weights in the model, since the optimizer has already stepped"
 RESUMES = "step 5: the plan resumes"
 
 
-def train_twice(habits: str, folder: Path, monkeypatch: pytest.MonkeyPatch, spec: str = "") -> tuple[str, str]:
+def train_twice(options: str, folder: Path, monkeypatch: pytest.MonkeyPatch, spec: str = "") -> tuple[str, str]:
     """Return the output of a new run and of the run that resumes it. With a `spec`, both have `relaxc run`."""
     monkeypatch.chdir(folder)
-    monkeypatch.setenv("HABITS", habits)
+    monkeypatch.setenv("OPTIONS", options)
     prefix = [sys.executable, "-m", "relaxc", "run", "--spec", spec, "--"] if spec else []
     command = [*prefix, *on_two_workers(DDP_SCRIPTS / "load_then_wrap.py")]
     new, resumed = (output_of(start_command(*command)) for _ in range(2))
@@ -34,14 +34,14 @@ def train_twice(habits: str, folder: Path, monkeypatch: pytest.MonkeyPatch, spec
     return new, resumed
 
 
-@pytest.mark.parametrize("habits", some_of(("late_import", "attach"), "late_import"))
-def test_a_load_before_the_first_use_of_relaxc_is_logged(habits: str, tmp_path: Path, monkeypatch) -> None:
-    assert train_twice(habits, tmp_path, monkeypatch)[1].count(ANEW) == 1
+@pytest.mark.parametrize("options", some_of(("late_import", "attach"), "late_import"))
+def test_a_load_before_the_first_use_of_relaxc_is_logged(options: str, tmp_path: Path, monkeypatch) -> None:
+    assert train_twice(options, tmp_path, monkeypatch)[1].count(ANEW) == 1
 
 
-@pytest.mark.parametrize(("habits", "spec"), [("early_import", ""), ("", "late_updates")], ids=["README", "run"])
-def test_a_load_before_wrapping_resumes(habits: str, spec: str, tmp_path: Path, monkeypatch) -> None:
-    _, resumed = train_twice(habits, tmp_path, monkeypatch, spec)
+@pytest.mark.parametrize(("options", "spec"), [("early_import", ""), ("", "late_updates")], ids=["README", "run"])
+def test_a_load_before_wrapping_resumes(options: str, spec: str, tmp_path: Path, monkeypatch) -> None:
+    _, resumed = train_twice(options, tmp_path, monkeypatch, spec)
     assert RESUMES in resumed and ANEW not in resumed, resumed
 
 
@@ -83,6 +83,32 @@ def start_with_adagrad(rank: int, _workers: int) -> list[str]:
 
 def test_an_optimizer_that_has_a_state_from_its_start_is_not_taken_for_a_loaded_one(pool: Pool) -> None:
     assert pool.run(start_with_adagrad, 2) == [[], []]
+
+
+def start_after_get_state_dict(rank: int, _workers: int) -> list[str]:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(FAMILIES["local"]))
+    get_state_dict(model, optimizer := torch.optim.AdamW(model.parameters()))
+    with logged() as lines:
+        loops.step(model, optimizer, rank, 0)
+    model.detach()
+    return lines
+
+
+def test_the_dummy_step_of_get_state_dict_is_not_taken_for_a_load(pool: Pool) -> None:
+    assert not any("starts anew" in line for line in pool.run(start_after_get_state_dict, 2)[0])
+
+
+def load_and_detach(_rank: int, _workers: int) -> None:
+    training = Training("diloco")
+    training.step(0)
+    training.optimizer.load_state_dict(copy.deepcopy(training.optimizer.state_dict()))
+    training.relaxed.detach()
+    training.step(1)
+    assert "relaxc" not in training.optimizer.state_dict()
+
+
+def test_a_state_that_was_loaded_before_detach_does_not_travel_into_later_checkpoints(pool: Pool) -> None:
+    pool.run(load_and_detach, 2)
 
 
 def resume_in_automatic_mode(rank: int, _workers: int) -> None:

@@ -13,7 +13,7 @@ from families import FAMILIES
 from folders import DDP_SCRIPTS
 from torchrun import on_two_workers, output_of, start_command
 
-ENTRIES = ("wrapper", "attach", "run")
+ENTRY_POINTS = ("wrapper", "attach", "run")
 EQUAL_REPLICAS = ("exact", "compressed", "delayed")
 DIFFER = "replicas differ: True"
 SaveAndLoad = Callable[..., str]
@@ -21,20 +21,20 @@ SaveAndLoad = Callable[..., str]
 
 @pytest.fixture
 def save_and_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SaveAndLoad:
-    def run(entry: str, spec: str, way: str = "plain") -> str:
+    def run(entry_point: str, spec: str, way: str = "plain") -> str:
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setenv("CASE", json.dumps([entry, spec, way]))
-        monkeypatch.setenv("WORKERS", "4" if entry == "hsdp" else "2")
-        prefix = [sys.executable, "-m", "relaxc", "run", "--spec", spec, "--"] if entry == "run" else []
+        monkeypatch.setenv("CASE", json.dumps([entry_point, spec, way]))
+        monkeypatch.setenv("WORKERS", "4" if entry_point == "hsdp" else "2")
+        prefix = [sys.executable, "-m", "relaxc", "run", "--spec", spec, "--"] if entry_point == "run" else []
         return output_of(start_command(*prefix, *on_two_workers(DDP_SCRIPTS / "distributed_checkpoint.py")))
 
     return run
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize(("family", "entry"), pairs(FAMILIES, ENTRIES))
-def test_each_family_saves_one_replica(save_and_load: SaveAndLoad, family: str, entry: str) -> None:
-    assert (DIFFER in save_and_load(entry, FAMILIES[family])) == (family not in EQUAL_REPLICAS)
+@pytest.mark.parametrize(("family", "entry_point"), pairs(FAMILIES, ENTRY_POINTS))
+def test_each_family_saves_one_replica(save_and_load: SaveAndLoad, family: str, entry_point: str) -> None:
+    assert (DIFFER in save_and_load(entry_point, FAMILIES[family])) == (family not in EQUAL_REPLICAS)
 
 
 @pytest.mark.slow
@@ -44,24 +44,30 @@ def test_each_recommended_spec_saves_one_replica(save_and_load: SaveAndLoad, spe
     assert (DIFFER in save_and_load("wrapper", spec)) == (spec != "low_rank")
 
 
-@pytest.mark.parametrize("entry", some_of(ENTRIES, "wrapper"))
-def test_the_moments_may_differ_although_the_weights_are_equal(save_and_load: SaveAndLoad, entry: str) -> None:
-    assert DIFFER in save_and_load(entry, "relax with local_sgd { period = 1 }")
+@pytest.mark.parametrize("entry_point", some_of(ENTRY_POINTS, "wrapper"))
+def test_the_moments_may_differ_although_the_weights_are_equal(save_and_load: SaveAndLoad, entry_point: str) -> None:
+    assert DIFFER in save_and_load(entry_point, "relax with local_sgd { period = 1 }")
 
 
-@pytest.mark.parametrize("entry", some_of(ENTRIES, "attach"))
-def test_a_save_after_detach(save_and_load: SaveAndLoad, entry: str) -> None:
-    assert DIFFER in save_and_load(entry, FAMILIES["local"], "detached")
+@pytest.mark.parametrize("entry_point", some_of(ENTRY_POINTS, "attach"))
+def test_a_save_after_detach_has_one_replica(save_and_load: SaveAndLoad, entry_point: str) -> None:
+    assert DIFFER in save_and_load(entry_point, FAMILIES["local"], "detached")
 
 
 @pytest.mark.slow
 @pytest.mark.every_case
 @pytest.mark.parametrize(
-    ("entry", "way"),
+    ("entry_point", "way"),
     [
         *(("hsdp", way) for way in ("plain", "planner", "lightning", "THREAD", "PROCESS")),
-        *((entry, "PROCESS") for entry in ("wrapper", "run")),
+        *((entry_point, "PROCESS") for entry_point in ("wrapper", "run")),
     ],
 )
-def test_the_ways_of_torchtitan_lightning_and_accelerate(save_and_load: SaveAndLoad, entry: str, way: str) -> None:
-    assert DIFFER in save_and_load(entry, FAMILIES["local"], way)
+def test_torchtitan_lightning_and_accelerate_save_one_replica(
+    save_and_load: SaveAndLoad, entry_point: str, way: str
+) -> None:
+    assert DIFFER in save_and_load(entry_point, FAMILIES["local"], way)
+
+
+def test_a_planner_does_not_reuse_a_cached_mix(save_and_load: SaveAndLoad) -> None:
+    assert DIFFER in save_and_load("wrapper", FAMILIES["local"], "cached")

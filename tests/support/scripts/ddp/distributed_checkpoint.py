@@ -21,17 +21,17 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 FOLDER = Path("checkpoint")
 
 
-def start(entry, spec):
+def start(entry_point, spec):
     """Return the model, its optimizer, and a function that detaches the plan."""
     import relaxc
 
     model, group = loops.mlp(), None
-    if entry == "hsdp":
+    if entry_point == "hsdp":
         model, group = sharded.shard(model, mesh := sharded.make_mesh()), mesh["replicate"]
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    if entry in ("attach", "hsdp"):
+    if entry_point in ("attach", "hsdp"):
         return model, optimizer, relaxc.compile(spec).attach(model, optimizer, group=group).detach
-    if entry == "wrapper":
+    if entry_point == "wrapper":
         model = relaxc.DistributedDataParallel(model, spec=spec)
     else:
         model = torch.nn.parallel.DistributedDataParallel(model)
@@ -46,24 +46,31 @@ def save(state, way):
         from lightning.fabric.strategies.fsdp import _distributed_checkpoint_save
 
         _distributed_checkpoint_save(state, FOLDER)
+    elif way == "cached":
+        dcp.save(state, checkpoint_id=FOLDER, planner=dcp.DefaultSavePlanner(enable_plan_caching=True))
     else:  # accelerate passes a planner.
         dcp.save(state, checkpoint_id=FOLDER, planner=dcp.DefaultSavePlanner() if way == "planner" else None)
+
+
+def state_of(model, optimizer):
+    return copy.deepcopy(dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True)))
 
 
 def local_tensors(state):
     return [getattr(leaf, "to_local", leaf.detach)() for leaf in tree_leaves(state) if torch.is_tensor(leaf)]
 
 
-def main(entry, spec, way):
+def main(entry_point, spec, way):
     dist.init_process_group("gloo")
-    rank, shards = dist.get_rank(), sharded.SHARDS if entry == "hsdp" else 1
-    model, optimizer, detach = start(entry, spec)
+    rank, shards = dist.get_rank(), sharded.SHARDS if entry_point == "hsdp" else 1
+    if way == "cached":  # The first save comes before relaxc has a plan.
+        save(state_of(first := loops.mlp(), torch.optim.AdamW(first.parameters(), lr=0.01)), way)
+    model, optimizer, detach = start(entry_point, spec)
     for iteration in range(9):
         loops.step(model, optimizer, rank, iteration)
     if way == "detached":
         detach()
-    state = copy.deepcopy(dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True)))
-    save(state, way)
+    save(state := state_of(model, optimizer), way)
     dcp.load(loaded := tree_map_only(torch.Tensor, torch.zeros_like, state), checkpoint_id=FOLDER)
     of_ranks = loops.everywhere(local_tensors(state), dist.get_world_size())
     loops.same(local_tensors(loaded), of_ranks[rank % shards])

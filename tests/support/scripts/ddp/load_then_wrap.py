@@ -1,4 +1,7 @@
-"""Loads a checkpoint if there is one, wraps the model, trains and saves. The variable HABITS has a list of words."""
+"""Loads a checkpoint if there is one, wraps the model, trains and saves.
+
+The variable OPTIONS may have the words early_import, late_import, attach and safetensors.
+"""
 
 import os
 from pathlib import Path
@@ -8,8 +11,8 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 from torch.nn.parallel import DistributedDataParallel
 
-HABITS, FILE, TENSORS = os.environ["HABITS"].split(), Path("checkpoint.pt"), "optimizer.safetensors"
-if "early_import" in HABITS:
+OPTIONS, FILE, TENSORS = os.environ["OPTIONS"].split(), Path("checkpoint.pt"), "optimizer.safetensors"
+if "early_import" in OPTIONS:
     from relaxc import DistributedDataParallel
 
 
@@ -22,7 +25,7 @@ def flat(tree, path=()):
 
 def save():
     state = optimizer.state_dict()
-    if "safetensors" in HABITS:
+    if "safetensors" in OPTIONS:
         groups = state.pop("param_groups")
         save_file(flat(state), TENSORS)
         state = {"param_groups": groups, "state": {}}
@@ -31,7 +34,7 @@ def save():
 
 def load():
     weights, state = torch.load(FILE)
-    for name, tensor in load_file(TENSORS).items() if "safetensors" in HABITS else ():
+    for name, tensor in load_file(TENSORS).items() if "safetensors" in OPTIONS else ():
         _, index, key = name.split("/")
         state["state"].setdefault(int(index), {})[key] = tensor
     net.load_state_dict(weights)
@@ -43,16 +46,16 @@ net = model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.AdamW(net.parameters())
 if FILE.exists():
     load()
-if "attach" in HABITS:
+if "attach" in OPTIONS:
     import relaxc
 
     relaxed = relaxc.compile("late_updates").attach(net, optimizer)
-elif "late_import" in HABITS:
+elif "late_import" in OPTIONS:
     import relaxc
 
     model = relaxc.DistributedDataParallel(net, spec="late_updates")
 else:
-    model = DistributedDataParallel(net, **({"spec": "late_updates"} if "early_import" in HABITS else {}))
+    model = DistributedDataParallel(net, **({"spec": "late_updates"} if "early_import" in OPTIONS else {}))
 for _ in range(5):
     model.forward(torch.randn(4, 8)).square().mean().backward()
     optimizer.step()
