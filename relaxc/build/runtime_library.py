@@ -202,7 +202,7 @@ def load_error(path: Path, reason: str) -> BuildError:
     """Return the error RX0507 for the runtime library `path`, which doesn't load for this `reason`."""
     is_cached = path.name == LIBRARY  # Otherwise a plan carries the library, and its folder must stay.
     help = f"delete the folder {path.parent}" if is_cached else f"compile the plan {path.parent} again on this host"
-    if "not found (required by" in reason:  # The same compiler would build the same library again.
+    if "not found (required by" in reason:  # A symbol version is missing, so a plain rebuild wouldn't help.
         help = (
             "the runtime comes from a newer compiler or system. Add the `lib` folder of that compiler to "
             f"LD_LIBRARY_PATH. Or set CXX to this system's own compiler, such as /usr/bin/g++, and {help}"

@@ -11,7 +11,7 @@ FLAGS = ("-std=c++17", "-O2")
 
 
 def build_single_file(source: Path, *flags: str, what: str) -> Path:
-    """Compile `source` with the further `flags`, unless the cache has the result, and return the result's path.
+    """Compile `source` with the additional `flags`, unless the cache has the result, and return the result's path.
 
     `what` describes the result in progress lines. Raises BuildError if there is no compiler, or if it fails.
     """

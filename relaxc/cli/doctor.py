@@ -30,7 +30,7 @@ from relaxc.build.compiler import INSTALL, cpu_from_system, find
 from relaxc.build.runtime_library import import_torch, load_error
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
-from relaxc.tools.hosts.hosts import why_no_hosts
+from relaxc.tools.hosts.hosts import emulation_error
 
 TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
@@ -133,7 +133,7 @@ def _headers() -> Finding:
 def _ask_torch() -> Mapping[str, Any] | str:
     """Ask another process about torch: the facts of build/torch_report.py, or a line with the error.
 
-    The further fact `runtime_error` says why the cached runtime doesn't load, and is empty if it does.
+    The additional key `runtime_error` says why the cached runtime doesn't load, and is empty if it does.
     """
     output, error = _run_module("relaxc.build.torch_report", TORCH_SECONDS)
     facts = [line for line in output if line.startswith("{")]
@@ -229,7 +229,7 @@ def _package(name: str, help: str) -> Finding:
 
 
 def _hosts() -> Finding:
-    """Create emulated hosts as `relaxc hosts` does, since many settings of a machine can forbid one of its steps."""
-    if error := why_no_hosts():
+    """Check whether `relaxc hosts` works by creating two hosts, since many system settings can prevent it."""
+    if error := emulation_error():
         return Finding("emulated hosts", Level.WARN, f"`relaxc hosts` can't run here: {error.reason}", error.help)
     return Finding("emulated hosts", Level.OK, "network namespaces and TUN devices")

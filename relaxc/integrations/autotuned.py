@@ -168,7 +168,7 @@ class AutotunedDdpModel:
         """Do nothing, since the autotuner's plans need only the gradients."""
 
     def after_forward(self, _output: Any) -> None:
-        """Do nothing, for the same reason."""
+        """Do nothing, since the autotuner's plans need no trace."""
 
 
 def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:

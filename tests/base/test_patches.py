@@ -21,13 +21,13 @@ from relaxc.base import patches
 OF_WRAPPER = {patches.PLAN, patches.WRAPPER}
 OF_RUN = {*OF_WRAPPER, patches.COMMAND, patches.RUN, patches.SUMMARY}
 OF_TRAINING = {patches.PLAN_OR_TRAINING, patches.WORKERS}
-OF_NAMED_SPEC = {*OF_TRAINING, patches.ATTACHED, patches.NAMED, patches.LOCAL}
+OF_NAMED_SPEC = {*OF_TRAINING, patches.ATTACHED, patches.NAMED, patches.UNEQUAL}
 OF_SHARDS = {patches.FSDP, patches.FSDP_SHARDS, patches.ZERO, patches.ZERO_SHARDS}
 OF_PREDICT = {patches.COMMAND, patches.PLAN_OR_TRAINING, patches.PREDICT, patches.ZERO_PREDICT}
 PREDICT = "predict --network 1Mbps,1ms --hosts 2"
 CASES = {
     ("", "import"): set(),
-    ("", "plan"): {patches.PLAN, patches.PLAN_OR_TRAINING, patches.LOCAL},
+    ("", "plan"): {patches.PLAN, patches.PLAN_OR_TRAINING, patches.UNEQUAL},
     ("", "wrapper"): OF_WRAPPER,
     ("", "train elastic"): OF_WRAPPER | OF_NAMED_SPEC | {patches.ELASTIC},
     ("run", "train deepspeed"): OF_RUN | OF_TRAINING | {patches.ZERO},

@@ -19,7 +19,7 @@ def _without_plan_state(save: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(save)
     def save_tensors(tensors: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(tensors, dict) and any(isinstance(value, LazySavedState) for value in tensors.values()):
-            warn_once("safetensors can't store the plan's state, so a resumed run will start its plan anew")
+            warn_once("safetensors can't store the plan's state, so the plan will restart when you resume")
             tensors = {name: value for name, value in tensors.items() if not isinstance(value, LazySavedState)}
         return save(tensors, *args, **kwargs)
 

@@ -19,7 +19,7 @@ from relaxc.base.supervisor import supervised
 from relaxc.base.units import format_seconds
 from relaxc.tools.demo.other_load import record_free_cores
 from relaxc.tools.demo.pacing import pacing_variables
-from relaxc.tools.hosts.hosts import Link, loopback_hosts, why_no_hosts
+from relaxc.tools.hosts.hosts import Link, emulation_error, loopback_hosts
 
 SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
@@ -69,9 +69,9 @@ class Launch(NamedTuple):
     """How the demo starts the script on two workers with a slow link."""
 
     prefix: list[str]
-    """The words before `relaxc run`."""
+    """The command prefix that creates the hosts, or an empty list."""
     launcher: list[str]
-    """The words before the script."""
+    """The command that starts the script: python or torchrun."""
     variables: dict[str, str]
 
 
@@ -83,7 +83,7 @@ def compare(network: str, steps: int | None) -> None:
 
 def _choose_launch(network: str, link: Link) -> Launch:
     """Use emulated hosts if this machine allows them, and otherwise TCP pacing. Print the choice."""
-    if error := why_no_hosts():
+    if error := emulation_error():
         variables = pacing_variables(link.megabits)
         print(f"\nThis machine can't emulate hosts ({error.reason}).")
         print(f"So the demo starts {HOSTS} processes, and limits each TCP connection to {Link(link.megabits)}.")

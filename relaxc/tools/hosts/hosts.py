@@ -170,8 +170,8 @@ def _help_for(reason: str) -> str:
         if os.geteuid() != 0 and UBUNTU_RESTRICTION.read_text().strip() == "1":
             return f"Ubuntu restricts user namespaces, so run `sudo sysctl kernel.{UBUNTU_RESTRICTION.name}=0` first"
     return (
-        f"it takes root, or user namespaces and access to {TUN}. "
-        f"Start a container with `--cap-add SYS_ADMIN --cap-add NET_ADMIN --device {TUN}`"
+        f"emulated hosts need root, or user namespaces and access to {TUN}. "
+        f"If you use a container, start it with `--cap-add SYS_ADMIN --cap-add NET_ADMIN --device {TUN}`"
     )
 
 
@@ -231,7 +231,7 @@ def linked_hosts(count: int, link: Link) -> Iterator[Hosts]:
         yield hosts
 
 
-def why_no_hosts() -> Unavailable | None:
+def emulation_error() -> Unavailable | None:
     """Try to create two hosts, and return the error if this fails."""
     try:
         with linked_hosts(2, Link(1000)):

@@ -148,7 +148,7 @@ int make_interface(const std::string& process, unsigned address, bool offload, c
   settings.ifr_mtu = mtu;
   configure(control, SIOCSIFMTU, settings, "set the MTU");
   settings.ifr_qlen = 10000;
-  // Only the machine's own root may lengthen the queue. In a user namespace, it keeps its default of 500 packets.
+  // Only root outside of a user namespace may lengthen the queue. Otherwise it keeps its default of 500 packets.
   if (ioctl(control, SIOCSIFTXQLEN, &settings) < 0 && errno != EPERM) fail("set the queue length");
   bring_up(control, "lo");
   bring_up(control, interface_name);

@@ -45,7 +45,7 @@ def compare(rank: int, _workers: int, family: str) -> None:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_forward_gives_the_bits_of_a_call(pool: Pool, family: str) -> None:
+def test_forward_is_bitwise_identical_to_a_call(pool: Pool, family: str) -> None:
     pool.run(compare, 2, family)
 
 

@@ -222,9 +222,9 @@ def test_the_restriction_of_ubuntu_is_named(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(hosts_module, "UBUNTU_RESTRICTION", setting)
     monkeypatch.setattr(hosts_module, "ENTRY", entry)
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert "`sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`" in str(hosts_module.why_no_hosts())
+    assert "`sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`" in str(hosts_module.emulation_error())
     setting.write_text("0\n")
-    assert "it takes root, or user namespaces" in str(hosts_module.why_no_hosts())
+    assert "emulated hosts need root, or user namespaces" in str(hosts_module.emulation_error())
 
 
 def test_a_command_that_is_not_there_ends_with_a_status() -> None:
