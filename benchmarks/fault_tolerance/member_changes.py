@@ -65,7 +65,7 @@ def train(namespaces: list[str], host: int, plan: relaxc.Plan, address: str, lea
     StoreConnection.call = lambda *arguments: (requests.append(1), call(*arguments))[1]  # type: ignore[method-assign]
     model = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Tanh(), torch.nn.Linear(32, 1))
     optimizer = torch.optim.AdamW(model.parameters())
-    membership = relaxc.membership(address, min_workers=least, silent=60)
+    membership = relaxc.membership(address, min_workers=least, heartbeat_timeout=60)
     plan.attach(model, optimizer, membership=membership)
     while True:
         requests.clear()

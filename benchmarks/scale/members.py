@@ -35,7 +35,7 @@ def train(plan: relaxc.Plan, port: int, least: int, reports: Any) -> None:
     logging.getLogger("relaxc").setLevel(logging.ERROR)
     model = torch.nn.Linear(64, 64)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=least, silent=120)
+    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=least, heartbeat_timeout=120)
     plan.attach(model, optimizer, membership=membership)
     views: list[int] = []
     while True:

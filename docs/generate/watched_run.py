@@ -20,7 +20,7 @@ WORKERS, NETWORK = 4, "20Mbps, 1ms"
 ITERATIONS, INTERVAL = 400, 50
 COMPUTE_SECONDS = 0.04
 """A sleep of this length stands for the computation of a step."""
-METRICS = ("wait_share", "compression_error", "drift")
+METRICS = ("wait_fraction", "compression_error", "drift")
 
 
 def train(plan: "Plan") -> dict[str, list[float | None]]:

@@ -194,11 +194,11 @@ class Agreement:
         """Return an `Application` first, and a `Join` once this process and all present ones reach each other.
 
         Each `Application` obliges the members to write a `LinkReport`, so repeating it finds members that have died.
-        With `silent` = 10, this process applies at 0 s. Ranks 0 and 1 report at 1 s, and are killed. This process
-        applies again at 20 s, gets neither a report nor an answer, and declares both ranks lost at 30 s.
+        With `heartbeat_timeout` = 10, this process applies at 0 s. Ranks 0 and 1 report at 1 s, and are killed. This
+        process applies again at 20 s, gets neither a report nor an answer, and declares both ranks lost at 30 s.
         """
         own = self._member.id
-        silent, timeout = self._limits
+        heartbeat_timeout, timeout = self._limits
         now = time.monotonic()
         if not self.view.number:
             is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
@@ -207,7 +207,7 @@ class Agreement:
             return [] if is_early or self._awaits_checkpoint or self._store.published is None else self._join(request)
         self._refuse_unreachable(tally, request)
         since_application = self._timers.seconds("applied", own in tally.applicants)
-        if own not in tally.applicants or since_application >= 2 * max(silent, MAX_ANSWER_AGE):
+        if own not in tally.applicants or since_application >= 2 * max(heartbeat_timeout, MAX_ANSWER_AGE):
             self._timers.pop("applied", None)
             self._has_written = True
             return [Application(self._member)]
@@ -215,7 +215,7 @@ class Agreement:
             reaches_this_process = not tally.owes_link_report(id) and own not in tally.unreached(id)
             if not reaches_this_process or history.no_answer or history.answer is None:
                 return list(self._verdicts.of_applicant(tally))
-            if history.answer.stuck > silent and now - request.since < timeout:
+            if history.answer.stuck > heartbeat_timeout and now - request.since < timeout:
                 return []  # a join would make all members wait for the member that hangs
         return self._join(request)
 
@@ -236,7 +236,9 @@ class Agreement:
         is_new = not self._entered.number
         is_late = time.monotonic() - request.since > self._limits.timeout
         unreached = {id: h for id, h in histories.items() if h.no_answer is not None and not tally.owes_link_report(id)}
-        if any(is_late or (is_new and history.silence >= self._limits.silent) for history in unreached.values()):
+        if any(
+            is_late or (is_new and history.silence >= self._limits.heartbeat_timeout) for history in unreached.values()
+        ):
             names = ", ".join(f"{tally.present[id].name} at {tally.present[id].process.address}" for id in unreached)
             raise ExchangeError("RX0652", f"this worker can't connect to {names}", REACH_EACH_OTHER)
         was_stopped = time.monotonic() - self._checked_at > MAX_ANSWER_AGE

@@ -135,7 +135,7 @@ def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -
             return
         if is_tally_current and any(member.id in tally.reports for member in current.view.members):
             change_view()
-        elif timers.seconds("in vain", _waits_in_vain(membership, tally)) > limits.silent:
+        elif timers.seconds("in vain", _waits_in_vain(membership, tally)) > limits.heartbeat_timeout:
             return
         log.update("detach()", started, partial(_describe_awaited, tally))
         time.sleep(POLL_INTERVAL)

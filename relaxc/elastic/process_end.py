@@ -96,7 +96,7 @@ class ProcessEnd:
     def _poll(self) -> float:
         if self.terminated_at is not None:
             seconds = time.monotonic() - self.terminated_at
-            if not self._announce_leave() or seconds > self._limits.silent:
+            if not self._announce_leave() or seconds > self._limits.heartbeat_timeout:
                 self._leave()
                 if self.save is None or (seconds > self._limits.timeout and not self._is_saving):
                     terminate()
@@ -105,7 +105,7 @@ class ProcessEnd:
         elif self._launcher not in {None, os.getppid()}:  # a new torchrun would start another worker
             logger.error("torchrun has ended, so this worker ends too")
             terminate()
-        elif self._timers.seconds("hangs", self._is_excluded() and self._is_stuck()) > self._limits.silent:
+        elif self._timers.seconds("hangs", self._is_excluded() and self._is_stuck()) > self._limits.heartbeat_timeout:
             stack = "".join(traceback.format_stack(sys._current_frames()[threading.main_thread().ident or 0]))  # noqa: SLF001
             logger.error("this worker hangs and was excluded, so it ends now. It is in:\n%s", stack)
             terminate()

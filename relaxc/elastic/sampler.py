@@ -53,11 +53,11 @@ class ElasticBatchSampler(Sampler[list[int]]):
         """Yield the index of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
         membership = self._membership
         index = 0
-        aborted = membership.left_out_count
+        aborted = membership.aborted_steps
         while True:
-            index -= (membership.left_out_count - aborted) * self._per_iteration  # an aborted iteration is repeated
+            index -= (membership.aborted_steps - aborted) * self._per_iteration  # an aborted iteration is repeated
             index = max(index, membership.iteration * self._per_iteration)  # this worker may have been excluded
-            aborted = membership.left_out_count
+            aborted = membership.aborted_steps
             yield index
             index += 1
 

@@ -273,13 +273,13 @@ class AutotunedPlan:
         return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": model.group.name().lower()}
 
     def metrics(self, reader: str = "") -> dict[str, float]:
-        metrics: dict[str, float] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
+        metrics: dict[str, float] = {"bytes_fraction": 1.0, "staleness": 0, "members": self._workers}
         if (model := self._model) is None or model.autotuner is None:
             return metrics
         if (worker := model.worker_of(model.candidate)) is not None:
             return AttachedPlan(worker).metrics(reader)
         times = typical_step(model.autotuner.timer.samples())
-        return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
+        return metrics if times is None else metrics | {"wait_fraction": times.waiting / times.step}
 
     def detach(self) -> None:
         """Go back to torch's own exchange, and restart autotuning. All workers must call it."""

@@ -1,4 +1,4 @@
-"""Evaluates expressions over host scalars in f64. The interpreter and the runtime both use this module.
+"""Evaluates expressions over CPU scalars in f64. The interpreter and the runtime both use this module.
 
 An expression is a float, a name, or a nested tuple or list [function, argument, ...]. Comparisons and logical functions
 return 1.0 or 0.0, and every value except 0 counts as true. No value raises an exception, as in IEEE 754:

@@ -171,10 +171,10 @@ def metrics_of(
     metrics = {
         "iterations": grown["steps"],
         "seconds": grown["clock"],
-        "wait_share": _ratio(grown["exposed_seconds"], grown["clock"]),
+        "wait_fraction": _ratio(grown["exposed_seconds"], grown["clock"]),
         "bytes_sent": grown["bytes_sent"],
         "host_bytes": grown.get("host_bytes"),
-        "bytes_share": _ratio(grown.get("host_bytes", grown["bytes_sent"]), grown["ddp_bytes"]),
+        "bytes_fraction": _ratio(grown.get("host_bytes", grown["bytes_sent"]), grown["ddp_bytes"]),
         **_compression_errors(connection.buckets),
         "drift": drift,
         "staleness": _staleness(grown, scheduled),
@@ -207,8 +207,8 @@ def _staleness(grown: Totals, scheduled: ScheduledPlan) -> float | None:
 
 
 PHRASES = {
-    "wait_share": "waited {wait_share:.0%} of the time for the network or slower ranks",
-    "bytes_share": "sent {percent:.3g}% of DDP's bytes",
+    "wait_fraction": "waited {wait_fraction:.0%} of the time for the network or slower ranks",
+    "bytes_fraction": "sent {percent:.3g}% of DDP's bytes",
     "compression_error": "compression error {compression_error:.2g} "
     "(worst {worst_compression_error:.2g} in {worst_parameter})",
     "drift": "drift {drift:.2g}",
@@ -218,6 +218,6 @@ PHRASES = {
 
 
 def log_line(metrics: Metrics) -> str:
-    percent = 100 * float(metrics.get("bytes_share", 0))
+    percent = 100 * float(metrics.get("bytes_fraction", 0))
     phrases = [phrase.format(**metrics, percent=percent) for name, phrase in PHRASES.items() if name in metrics]
     return ", ".join(phrases)

@@ -48,7 +48,7 @@ struct Worker {
 
 struct Arguments {
   uint64_t iteration = 0;
-  std::vector<double> scalars;  // host scalars, in the order of the plan
+  std::vector<double> scalars;  // CPU scalars, in the order of the plan
   std::vector<double> weights;  // one for each input; empty if the inputs are only summed
   std::vector<const void*> references;  // the addresses of DecodeReferences::values; empty if no input has any
 };

@@ -20,7 +20,7 @@ struct relaxrt_call {
   const double* weights;         // the factor of each decoded input; null if they are only summed
   int64_t number_of_inputs;
   uint8_t* output;               // null if the kernel makes no message
-  const double* scalars;         // host scalars, in the order of the plan; null if the kernel has none
+  const double* scalars;         // CPU scalars, in the order of the plan; null if the kernel has none
   int64_t workers;
   uint64_t message_key;          // message_key() in plan/random_numbers.py
   // For each input the values that it is decoded with (`receive near`), segment after segment, in the arithmetic type. Null, or

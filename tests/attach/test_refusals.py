@@ -128,13 +128,13 @@ def test_attached_twice(pool: Pool) -> None:
     pool.run(twice, 2)
 
 
-def ungoverned(rank: int, workers: int) -> None:
+def unmatched(rank: int, workers: int) -> None:
     sentence = loops.refused("RX0401", lambda: loops.attach("relax gradients for ndim >= 2", loops.mlp()))
     assert "0.bias and 2 more" in sentence
 
 
 def test_a_parameter_without_a_statement(pool: Pool) -> None:
-    pool.run(ungoverned, 2)
+    pool.run(unmatched, 2)
 
 
 def another_model(rank: int, workers: int) -> str:

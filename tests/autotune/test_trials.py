@@ -50,7 +50,7 @@ def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
         wrapped = with_hook(relaxc.DistributedDataParallel(loops.mlp()), hook)
         for model in (plain, wrapped):
             train(model, loops.sgd(model), link, 24)
-        assert wrapped.relaxed.iterations == 24 and wrapped.relaxed.metrics()["wait_share"] < 0.1
+        assert wrapped.relaxed.iterations == 24 and wrapped.relaxed.metrics()["wait_fraction"] < 0.1
         assert not wrapped.is_attached and not link.builds
         assert [plan.plan for plan in link.summary().plans] == ["torch's DDP"]
     assert len(dist.distributed_c10d._world.pg_map) == groups

@@ -172,7 +172,7 @@ def test_explain_shows_the_roles_of_the_graph(
     out, err = capsys.readouterr()
     rows = "embedding 1 100.0 % table output 1 100.0 % table norm 0 0.0 % bias 0 0.0 % tied 1 100.0 % table"
     assert f"from the FX graph: parameters elements {rows}" in " ".join(out.split())
-    assert "`relax gradients for norm` governs no parameter" in err and "for tied` governs no" not in err
+    assert "`relax gradients for norm` matches no parameter" in err and "for tied` matches no" not in err
 
 
 def test_without_a_sample_explain_takes_the_roles_from_the_classes(
@@ -204,14 +204,14 @@ def test_a_prediction_names_the_transport_on_its_network(
 def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "s.relax").write_text("relax gradients for ndim >= 2\n")
     assert status("compile", "s.relax", *ON[:2], "-o", "plan") == 1
-    assert "error[RX0401]: no statement of s governs parameter" in capsys.readouterr().err
+    assert "error[RX0401]: no statement of s matches parameter" in capsys.readouterr().err
     assert not (folder / "plan").exists()
 
 
 def test_compile_names_statements_without_parameters(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "s.relax").write_text('relax gradients for "embed" { compress = 8bit }\nrelax gradients\n')
     assert status("compile", "s.relax", *ON[:2], "-o", "plan") == 0
-    expected = 'warning: `relax gradients for "embed" { compress = 8bit }` governs no parameter of the model\n'
+    expected = 'warning: `relax gradients for "embed" { compress = 8bit }` matches no parameter of the model\n'
     assert capsys.readouterr().err.endswith(expected)
 
 

@@ -8,14 +8,14 @@ import signal
 from typing import Any
 
 import pytest
-from member_runs import SILENT, SPECS, logs
+from member_runs import HEARTBEAT_TIMEOUT, SPECS, logs
 from worker_processes import NEVER, Worker, WorkerProcesses
 
 EXCLUDE_AFTER = "relaxc.worker.asynchronous.exchange_manager.EXCLUDE_AFTER"
 
 
 def start(processes: WorkerProcesses, spec: str, act: str, faulty: int = 3, **job: Any) -> list[Worker]:
-    job.setdefault("silent", NEVER)
+    job.setdefault("heartbeat_timeout", NEVER)
     return processes.start_group("wander", 4, spec=SPECS[spec], ranks={faulty: {"act": act}}, **job)
 
 
@@ -43,7 +43,7 @@ def test_the_others_drop_the_exchange_with_a_killed_worker(processes: WorkerProc
 @pytest.mark.slow
 def test_a_worker_without_a_lost_peer_drops_the_round_that_its_peer_has_aborted(processes: WorkerProcesses) -> None:
     ranks = {0: {"sends_nothing": True}, 3: {"act": "die"}}
-    job = {"spec": SPECS["ring weights"], "survivors": [0, 1, 2], "silent": NEVER, "late": 1}
+    job = {"spec": SPECS["ring weights"], "survivors": [0, 1, 2], "heartbeat_timeout": NEVER, "late": 1}
     *left, _ = processes.start_group("wander", 4, ranks=ranks, **job)
     check_that_the_others_go_on(processes, left, "its process has ended")
     assert left[1].event("stats")["dropped"] == 1
@@ -52,8 +52,8 @@ def test_a_worker_without_a_lost_peer_drops_the_round_that_its_peer_has_aborted(
 @pytest.mark.parametrize("spec", ["swarm", "pairs"])
 @pytest.mark.slow
 def test_a_stopped_worker_is_excluded_and_is_told_so(processes: WorkerProcesses, spec: str) -> None:
-    *left, stopped = start(processes, spec, "stop", survivors=[0, 1, 2], silent=SILENT)
-    check_that_the_others_go_on(processes, left, f"it has not answered for {SILENT} s")
+    *left, stopped = start(processes, spec, "stop", survivors=[0, 1, 2], heartbeat_timeout=HEARTBEAT_TIMEOUT)
+    check_that_the_others_go_on(processes, left, f"it has not answered for {HEARTBEAT_TIMEOUT} s")
     os.kill(stopped.pid, signal.SIGCONT)
     processes.wait([stopped])
     assert (stopped.status, stopped.event("error")["code"], stopped.aborted()) == (1, "RX0624", False)
@@ -82,7 +82,7 @@ def test_a_minutes_pause_of_the_host_of_the_store_excludes_nobody(processes: Wor
 
 @pytest.mark.slow
 def test_a_worker_that_holds_the_gil_is_not_lost(processes: WorkerProcesses) -> None:
-    workers = start(processes, "ring weights", "hold", silent=SILENT, held=SILENT + 2)
+    workers = start(processes, "ring weights", "hold", heartbeat_timeout=HEARTBEAT_TIMEOUT, held=HEARTBEAT_TIMEOUT + 2)
     processes.wait_for(workers[3], "held")
     for worker in workers:
         worker.tell("end")
@@ -94,7 +94,9 @@ def test_a_worker_that_holds_the_gil_is_not_lost(processes: WorkerProcesses) -> 
 @pytest.mark.slow
 def test_connections_that_stay_broken_do_not_stop_all_exchanges(processes: WorkerProcesses) -> None:
     """All workers answer, so the verdict comes only at the deadline of the round, which begins with the failure."""
-    workers = start(processes, "ring weights", "reset", patches={"relaxc.worker.asynchronous.async_exchange.SILENT": 1})
+    workers = start(
+        processes, "ring weights", "reset", patches={"relaxc.worker.asynchronous.async_exchange.HEARTBEAT_TIMEOUT": 1}
+    )
     processes.until(lambda: "is lost: it answers, but exchanges between it and rank " in logs(*workers))
     for worker in workers:
         worker.tell("end")

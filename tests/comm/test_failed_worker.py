@@ -13,7 +13,7 @@ from folders import ROOT
 from member_runs import SPECS
 from worker_processes import NEVER, Worker, WorkerProcesses
 
-from relaxc.comm.failure_detector import SILENT
+from relaxc.comm.failure_detector import HEARTBEAT_TIMEOUT
 
 FAILURE = "relaxc.comm.failure"
 GUIDE = ROOT / "docs" / "how-to" / "failed-worker.md"
@@ -107,8 +107,8 @@ def test_a_busy_worker_is_not_reported_as_missing(processes: WorkerProcesses) ->
 
 @pytest.mark.slow
 def test_a_synchronous_run_waits_for_a_silent_worker_until_its_timeout(processes: WorkerProcesses) -> None:
-    """The worker may only have stopped in a debugger. Other runs would have excluded it after SILENT seconds."""
-    patches = {"relaxc.comm.failure_detector.LONG_WAIT": SILENT + 2}
+    """The worker may only have stopped in a debugger. Other runs would have excluded it after HEARTBEAT_TIMEOUT seconds."""
+    patches = {"relaxc.comm.failure_detector.LONG_WAIT": HEARTBEAT_TIMEOUT + 2}
     waiting, stopped = start(processes, 2, patches=patches, ranks={1: {"act": "stop"}})
     processes.until(lambda: "for rank 1 (does not answer at " in waiting.stderr, lambda: waiting.status is None)
     os.kill(stopped.pid, signal.SIGCONT)

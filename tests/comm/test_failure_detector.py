@@ -54,9 +54,9 @@ def test_a_process_answers_while_it_holds_the_gil_is_silent_while_stopped_and_ha
     program, process = other
     tracker = Tracker()
 
-    def verdict(silent: float) -> str | None:
+    def verdict(heartbeat_timeout: float) -> str | None:
         tracker.ask([process], 0)
-        return tracker[process].verdict(silent)
+        return tracker[process].verdict(heartbeat_timeout)
 
     def answers_after_idling() -> bool:
         verdict(HANG)

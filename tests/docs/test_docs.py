@@ -162,7 +162,7 @@ def test_the_callbacks_of_trainer_get_the_metrics(tmp_path: Path) -> None:
     script = script.replace("= Trainer(", "= TrainerWithMetrics(").replace('logging_strategy="no"', "logging_steps=2")
     (tmp_path / "train.py").write_text(block_with("TrainerWithMetrics") + script)
     output = run("relaxc run -- torchrun --nproc-per-node 2 train.py", tmp_path).stdout
-    assert output.count("'relaxc/wait_share'") == 3, output
+    assert output.count("'relaxc/wait_fraction'") == 3, output
 
 
 @pytest.mark.slow

@@ -101,6 +101,6 @@ def test_the_plot_of_the_metrics_says_whether_its_specs_have_changed() -> None:
 def test_the_watched_runs_show_what_their_page_says() -> None:
     four_bits, late_updates, gossipgrad = (watched_run.RESULTS.one(spec=spec) for spec in watched_run.SPECS)
     assert not any(four_bits["drift"])
-    assert np.mean(late_updates["wait_share"]) < np.mean(four_bits["wait_share"]) / 2
+    assert np.mean(late_updates["wait_fraction"]) < np.mean(four_bits["wait_fraction"]) / 2
     assert late_updates["compression_error"][-1] <= late_updates["compression_error"][0]
     assert not any(gossipgrad["compression_error"]) and gossipgrad["drift"][-1] > 3 * late_updates["drift"][-1]

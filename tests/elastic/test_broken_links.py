@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from emulated_hosts import skip_without_hosts
-from member_runs import SILENT, Run, last_step, logs
+from member_runs import HEARTBEAT_TIMEOUT, Run, last_step, logs
 from worker_processes import NEVER, Worker
 
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
@@ -103,7 +103,7 @@ def test_only_one_of_two_halves_that_reach_the_store_trains_on(network: Network,
     run.until_members(*training)
     with run.impatient(*training):
         for worker in cut_off:
-            worker.tell("limits", {"silent": NEVER, "timeout": SILENT, "store_call": NEVER})
+            worker.tell("limits", {"heartbeat_timeout": NEVER, "timeout": HEARTBEAT_TIMEOUT, "store_call": NEVER})
         run.processes.wait(cut_off)
     for worker in cut_off:
         assert worker.event("error")["code"] == "RX0652"

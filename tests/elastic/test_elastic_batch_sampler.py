@@ -16,7 +16,7 @@ SAMPLES, BATCH = 1000, 30
 
 
 def make_member(**numbers: int) -> SimpleNamespace:
-    return SimpleNamespace(left_out_count=0, replica=Replica(), **numbers)
+    return SimpleNamespace(aborted_steps=0, replica=Replica(), **numbers)
 
 
 def test_each_sample_is_drawn_once_per_epoch_while_workers_come_and_go() -> None:
@@ -63,5 +63,5 @@ def test_a_newcomer_draws_the_batch_of_the_others_after_an_aborted_iteration() -
     sampler = ElasticBatchSampler(range(SAMPLES), BATCH, member, batches_per_iteration=2)
     batches = iter(sampler)
     drawn = [next(batches) for _ in range(6)]
-    member.iteration, member.left_out_count = 2, 1
+    member.iteration, member.aborted_steps = 2, 1
     assert next(batches) == next(iter(sampler)) == drawn[4]

@@ -14,7 +14,7 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP
 import numpy as np
 import pytest
 from families import FAMILIES
-from member_runs import SILENT, Run, logs
+from member_runs import HEARTBEAT_TIMEOUT, Run, logs
 from worker_processes import NEVER
 
 
@@ -44,7 +44,9 @@ def test_a_donor_can_exit_while_it_sends_to_a_stopped_newcomer(run: Run, family:
     [donor] = [
         worker for worker in healthy if re.search(r"sending the state of the run to rank (\d, )?2", worker.stderr)
     ]
-    run.limit(*healthy, silent=SILENT)  # A donor in a Gloo call sees the signal only when the newcomer is excluded.
+    run.limit(
+        *healthy, heartbeat_timeout=HEARTBEAT_TIMEOUT
+    )  # A donor in a Gloo call sees the signal only when the newcomer is excluded.
     os.kill(donor.pid, SIGINT)
     run.processes.wait([donor])
     assert not donor.aborted(), donor.stderr
@@ -60,7 +62,10 @@ def test_a_stopped_member_is_excluded_and_comes_back(run: Run, place: str, spec:
     run.until_members(*healthy, stopped)
     assert run.ends_with_equal_weights(*healthy, stopped)
     for log in (logs(*healthy), stopped.stderr):  # on rank 0, and on the worker itself
-        assert len(re.findall(rf"relaxc: rank \d on \S+/2 is lost: it has not answered for {SILENT} s", log)) == 1
+        assert (
+            len(re.findall(rf"relaxc: rank \d on \S+/2 is lost: it has not answered for {HEARTBEAT_TIMEOUT} s", log))
+            == 1
+        )
         assert re.search(r"relaxc: rank 2 on \S+/2 has joined; the run has 3 workers", log)
     assert any("relaxc: sending the state of the run to rank 2: " in worker.stderr for worker in healthy)
     assert "relaxc: rank 2 has received the state of rank " in stopped.stderr
@@ -68,7 +73,7 @@ def test_a_stopped_member_is_excluded_and_comes_back(run: Run, place: str, spec:
 
 @pytest.mark.slow
 def test_a_member_that_holds_the_gil_for_longer_than_silent_is_not_lost(run: Run) -> None:
-    healthy, busy = run.begin("exact", place="step", waits=True, holds_gil=SILENT + 2)
+    healthy, busy = run.begin("exact", place="step", waits=True, holds_gil=HEARTBEAT_TIMEOUT + 2)
     with run.impatient(*healthy):
         busy.tell("go")
         run.until(lambda: busy.events("held"))

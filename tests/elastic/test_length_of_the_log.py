@@ -18,7 +18,7 @@ from relaxc.elastic.protocol import LinkReport, Member, Receiving, Record, Tally
 from relaxc.elastic.verdicts import Limits, Verdicts
 from relaxc.elastic.watcher import Watcher
 
-LIMITS = Limits(silent=10, timeout=300)
+LIMITS = Limits(heartbeat_timeout=10, timeout=300)
 FIRST, SECOND = (Member(name, Process(name, "host", 1)) for name in ("first", "second"))
 VIEW = View(1, (FIRST, SECOND))
 MANY = 300

@@ -26,7 +26,7 @@ from relaxc.elastic.protocol import LinkReport, Member, Receiving, Record, Repor
 from relaxc.elastic.verdicts import Limits, Verdicts
 from relaxc.errors import ExchangeError
 
-LIMITS = Limits(silent=10, timeout=300)
+LIMITS = Limits(heartbeat_timeout=10, timeout=300)
 DONOR, JOINER, THIRD = (Member(name, Process(name, "host", 1), min_workers=2) for name in ("donor", "joiner", "third"))
 
 
@@ -39,7 +39,7 @@ def clock() -> Iterator[SimpleNamespace]:
 
 
 def test_progress_restarts_the_time_of_a_wait(clock: SimpleNamespace) -> None:
-    detector = FailureDetector([DONOR.process], 0, LIMITS.silent, Tracker())
+    detector = FailureDetector([DONOR.process], 0, LIMITS.heartbeat_timeout, Tracker())
     with detector.waiting(ranks=[1]) as wait:
         wait.since, clock.now = 0.0, 1000.0
         assert detector.longest_wait() == 1000

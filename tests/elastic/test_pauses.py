@@ -34,7 +34,7 @@ class SimulatedWorker:
     def __init__(self) -> None:
         self.now = 0.0
         self._tracker = Tracker()
-        self._verdicts = Verdicts(LOCAL, self._tracker, Limits(silent=10, timeout=TIMEOUT))
+        self._verdicts = Verdicts(LOCAL, self._tracker, Limits(heartbeat_timeout=10, timeout=TIMEOUT))
 
     def evicts_peer_within(self, seconds: int, activity: str) -> bool:
         """Simulate `activity` ("trains", "waits" or "pauses"), and return whether this worker evicts its peer."""

@@ -74,7 +74,7 @@ def test_a_member_that_hangs_is_excluded_after_one_timeout_and_ends(run: Run, sp
     run.arm()
     run.until_members(*healthy)
     run.limit(*healthy)
-    hanging.tell("limits", {"silent": 1, "timeout": 6, "store_call": HANG})
+    hanging.tell("limits", {"heartbeat_timeout": 1, "timeout": 6, "store_call": HANG})
     run.until(lambda: hanging.status)
     run.end(*healthy)
     assert "/2 is lost: it hangs, without a forward pass or a step for 6 s" in logs(*healthy)
@@ -83,7 +83,7 @@ def test_a_member_that_hangs_is_excluded_after_one_timeout_and_ends(run: Run, sp
 
 @pytest.mark.parametrize("spec", ["exact", "swarm", "late", "choco", "late updates"])
 def test_a_member_leaves_with_detach(run: Run, spec: str) -> None:
-    """`silent` and `timeout` are longer than the test, so nobody waits for either."""
+    """`heartbeat_timeout` and `timeout` are longer than the test, so nobody waits for either."""
     healthy, leaver = run.begin(spec, place="step", detaches=True, patches=SAYS_GOODBYE)
     run.until(lambda: leaver.status == 0)
     run.until_members(*healthy)

@@ -287,7 +287,7 @@ def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) ->
             scaler.step(second)
             scaler.update()
         relaxed.detach()
-    return relaxed.iterations, membership.left_out_count
+    return relaxed.iterations, membership.aborted_steps
 
 
 @pytest.mark.parametrize("updates_between", [False, True])
@@ -364,7 +364,7 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
                 optimizer.step()
             optimizer.zero_grad()
         relaxed.detach()
-    return [weight.detach().mean().item() for weight in model], membership.left_out_count
+    return [weight.detach().mean().item() for weight in model], membership.aborted_steps
 
 
 def test_an_edit_between_the_training_pass_and_the_step_stays(pool: Pool) -> None:

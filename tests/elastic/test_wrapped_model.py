@@ -34,7 +34,7 @@ def disturbed(rank: int, workers: int, spec: str, of_ddp: dict[str, Any] | None)
             optimizer.step()
             if number == 1:
                 end_view(membership)
-        assert (relaxed.iterations, membership.left_out_count, membership.view.number) == (8, 1, 3)
+        assert (relaxed.iterations, membership.aborted_steps, membership.view.number) == (8, 1, 3)
         relaxed.detach()
     return loops.weights(model)
 

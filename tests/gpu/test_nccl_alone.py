@@ -73,7 +73,7 @@ def with_named_spec(rank: int, _workers: int, hosts: str, how: str) -> list[str]
         with broken_gloo(how), patch.object(store_group, "PART_BYTES", 1000):
             found, groups = train(rank, device)
     loops.same(found, wanted)
-    assert groups.detector.silent == math.inf, "a liveness socket that can't be reached would end the run"
+    assert groups.detector.heartbeat_timeout == math.inf, "a liveness socket that can't be reached would end the run"
     return lines
 
 

@@ -29,7 +29,7 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[replica]), RANK=str(shard), WORLD_SIZE="2")
     os.environ["LOCAL_RANK"] = str(rank)  # torch binds NCCL to this device
     device = gpu.use_device(rank)
-    membership = relaxc.membership(address, sharded=True, silent=HANG)
+    membership = relaxc.membership(address, sharded=True, heartbeat_timeout=HANG)
     assert "cuda:nccl" in dist.get_backend_config()
     torch.manual_seed(replica)
     model = sharded.shard(sharded.Net(15).to(device), init_device_mesh("cuda", (2,)))

@@ -97,7 +97,7 @@ def with_fsdp2(rank: int, _workers: int, folder: Path, ports: list[int]) -> torc
 
         trainer.model.register_forward_pre_hook(fail)
         address, plan = f"127.0.0.1:{ports[2]}", loops.plan("allreduce")
-        trainer.add_callback(relaxc.ElasticCallback(trainer, address, plan, min_workers=2, silent=HANG))
+        trainer.add_callback(relaxc.ElasticCallback(trainer, address, plan, min_workers=2, heartbeat_timeout=HANG))
         assert trainer.train().global_step == 4
         return torch.cat([p.detach().to_local().flatten() for p in trainer.model.parameters()]).cpu()
 

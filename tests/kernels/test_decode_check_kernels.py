@@ -64,7 +64,7 @@ def test_kernels_with_a_decode_check_equal_the_definition(library: Any, number: 
         messages = [b"".join(of[worker] for of in encoded) for worker in range(3)]
         parts = [[Part([unaligned(v[w])], v[w].size) for v in segments] for w in range(3)]
         for worker in range(3):
-            assert call(library[f"contribute_{number}"], parts[worker], None, len(messages[worker])) == messages[worker]
+            assert call(library[f"encode_{number}"], parts[worker], None, len(messages[worker])) == messages[worker]
         passed = [[passes_check(codec, c, v[0]) for c in of] for of, v in zip(encoded, segments, strict=True)]
         for worker in range(3):
             failures = (~np.concatenate([of[worker] for of in passed])).astype(np.uint8)

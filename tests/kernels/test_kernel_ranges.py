@@ -23,15 +23,15 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.plan.routes import Kernel
 
 KEEP = Kernel("keep", "none", averages=False, residual=True, owner=False)
-COMBINE = Kernel("combine", "many", averages=True, residual=False, owner=True)
-SPREAD = Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True)
+REDUCE = Kernel("reduce", "many", averages=True, residual=False, owner=True)
+DECODE = Kernel("decode", "one", averages=False, residual=False, owner=False, decodes=True)
 LENGTHS = (1511, 0, 1, 512, 7, 0, 513, 1024, 0)
 TOTAL = sum(LENGTHS)
 CASES: list[tuple[Codec, Kernel, str]] = [
-    (codecs.minmax(8), KEEP, "f32"), (codecs.minmax(8), COMBINE, "f32"), (codecs.minmax(3, 7), KEEP, "f64"),
-    (codecs.minmax(5, 100), SPREAD, "f16"), (codecs.onebit(2048), KEEP, "bf16"), (codecs.topk(0.05, 512), KEEP, "f32"),
+    (codecs.minmax(8), KEEP, "f32"), (codecs.minmax(8), REDUCE, "f32"), (codecs.minmax(3, 7), KEEP, "f64"),
+    (codecs.minmax(5, 100), DECODE, "f16"), (codecs.onebit(2048), KEEP, "bf16"), (codecs.topk(0.05, 512), KEEP, "f32"),
     (codecs.qsgd(4), KEEP, "f32"), (codecs.randomk(33), KEEP, "f32"), (modulo(5), KEEP, "f32"),
-    (per_tensor(codecs.minmax(4)), KEEP, "f32"), (per_tensor(codecs.minmax(4)), SPREAD, "f32"),
+    (per_tensor(codecs.minmax(4)), KEEP, "f32"), (per_tensor(codecs.minmax(4)), DECODE, "f32"),
 ]  # fmt: skip
 NORMS = next(case for case in fused_kernel_cases.CASES if case.name == "norms")
 RANGES = [(0, END), (0, 1), (1, 512), (511, 1512), (1024, 1025), (1511, 1512), (1512, 2600), (2543, END), (TOTAL, END)]

@@ -29,7 +29,7 @@ def test_kernels_of_gather():
 def test_gather_inputs_are_in_rank_order():
     out, back = gather_phases(2, (5, 0), (5, 1))
     own = Message(0, 0)
-    assert out == (Run("contribute", 0, output=own), Send(own, 2, 5, 0), Send(own, 2, 1, 0))
+    assert out == (Run("encode", 0, output=own), Send(own, 2, 5, 0), Send(own, 2, 1, 0))
     assert back == (
         Receive(own, 5, 5, 0), Receive(own, 0, 0, 0), Run("gather", 0, ((0, own), (2, own), (5, own))),
     )  # fmt: skip
@@ -37,6 +37,6 @@ def test_gather_inputs_are_in_rank_order():
 
 def test_gather_without_neighbours():
     assert gather_phases(0, (), ()) == (
-        (Run("contribute", 0, output=Message(0, 0)),),
+        (Run("encode", 0, output=Message(0, 0)),),
         (Run("gather", 0, ((0, Message(0, 0)),)),),
     )

@@ -1,4 +1,4 @@
-"""Decisions of the CPU before an iteration: predicates, counters, delays, rounds, and the host scalars of a path."""
+"""Decisions of the CPU before an iteration: predicates, counters, delays, rounds, and the CPU scalars of a path."""
 
 from __future__ import annotations
 

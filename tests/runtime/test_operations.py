@@ -64,7 +64,7 @@ def operations(watch: Watch | None = None) -> Any:
 
 
 class Bucket:
-    """One bucket of an exchange with its buffer, messages and pieces. The kernels are `contribute` and `gather`."""
+    """One bucket of an exchange with its buffer, messages and pieces. The kernels are `encode` and `gather`."""
 
     def __init__(
         self, made: Any, runtime: ModuleType, transfer: TransferPlan, schedule: TransferSchedule, buffer: torch.Tensor
@@ -81,9 +81,9 @@ class Bucket:
                 runtime_piece(piece, buffers, lambda a, b=buffers: self.call(a, b))
                 for piece, buffers in zip(schedule.pieces, self.messages, strict=True)
             ]
-        decode_kernel = "spread" if transfer.exchange.kind == "mean" and not transfer.exchange.encoded else "gather"
+        decode_kernel = "decode" if transfer.exchange.kind == "mean" and not transfer.exchange.encoded else "gather"
         self.encodes = [
-            self._made("contribute", c.ranges, [], self.messages[c.piece][c.buffers[0]]) for c in schedule.encodes
+            self._made("encode", c.ranges, [], self.messages[c.piece][c.buffers[0]]) for c in schedule.encodes
         ]
         self.decodes = [
             self._made(decode_kernel, c.ranges, [self.messages[c.piece][b] for b in c.buffers], None)

@@ -41,7 +41,7 @@ WEIGHTS = (0.25, 1 / 3, 5 / 12)
 class World:
     """The inputs of a fused kernel for one parameter.
 
-    `memory` is in the type of arithmetic, `numbers` are host scalars in f64, and `inputs` are the values that other
+    `memory` is in the type of arithmetic, `numbers` are CPU scalars in f64, and `inputs` are the values that other
     workers have encoded into their messages.
     """
 
@@ -61,7 +61,7 @@ class World:
         return np.float64 if self.dtype == "f64" else np.float32
 
     def number(self, value: float) -> Any:
-        """Round a host scalar once, to the type of arithmetic."""
+        """Round a CPU scalar once, to the type of arithmetic."""
         return self.real(value)
 
     def code(self, value: Array) -> bytes:

@@ -22,10 +22,10 @@ from relaxc.plan.routes import Kernel, gather_kernels
 
 DTYPES = tuple(ITEM_BYTES)
 ROUTES = [
-    Kernel("contribute_kept", "none", averages=False, residual=True, owner=False),
-    Kernel("combine_kept", "many", averages=True, residual=True, owner=True),
-    Kernel("spread", "one", averages=False, residual=False, owner=False, decodes=True),
-    Kernel("contribute", "none", averages=False, residual=False, owner=False),
+    Kernel("encode_kept", "none", averages=False, residual=True, owner=False),
+    Kernel("reduce_kept", "many", averages=True, residual=True, owner=True),
+    Kernel("decode", "one", averages=False, residual=False, owner=False, decodes=True),
+    Kernel("encode", "none", averages=False, residual=False, owner=False),
 ]
 MIX, MEAN = (gather_kernels(kind, "none")[1] for kind in ("mix", "mean"))
 BLOCKS = (1, 7, 96, 512, 4096)

@@ -33,7 +33,7 @@ HALF = CodecPlan(
     "half(per tensor)", Layout(0, (Field("top", _F32, False), Field("x", WireType("f16"), True)), "tensor")
 )
 """A parameter of n elements takes 2 n + 4 bytes."""
-OPERANDS = {"contribute": ("value",), "combine": (), "spread": ("value",), "gather": ("value",)}
+OPERANDS = {"encode": ("value",), "reduce": (), "decode": ("value",), "gather": ("value",)}
 
 KERNELS = """
 #include <cstring>
@@ -68,13 +68,13 @@ float sum(const relaxrt_call* call, int64_t element) {
 
 extern "C" {
 
-void contribute(RUN) {
+void encode(RUN) {
   float* out = reinterpret_cast<float*>(call->output);
   each(segments, count, from, to, [&](const auto& s, int64_t i, int64_t m) { out[m] = operand(s, 0)[i]; });
 }
 
 // mean, from messages to a message
-void combine(RUN) {
+void reduce(RUN) {
   float* out = reinterpret_cast<float*>(call->output);
   each(segments, count, from, to, [&](const auto&, int64_t, int64_t m) { out[m] = sum(call, m) * (1.0f / call->workers); });
 }
@@ -83,7 +83,7 @@ void gather(RUN) {
   each(segments, count, from, to, [&](const auto& s, int64_t i, int64_t m) { operand(s, 0)[i] = sum(call, m); });
 }
 
-void spread(RUN) { gather(segments, count, call, from, to); }
+void decode(RUN) { gather(segments, count, call, from, to); }
 
 // the first operand += numbers[0] * the second
 void add(RUN) {

@@ -40,8 +40,8 @@ SPECS = {
 }
 relax with average""",
 }
-SILENT = 3
-"""A short value for `silent`, in seconds. A thread without the GIL answers, so a slow worker is not silent."""
+HEARTBEAT_TIMEOUT = 3
+"""A short value for `heartbeat_timeout`, in seconds. A thread without the GIL answers, so a slow worker is not silent."""
 
 
 class Run:
@@ -83,16 +83,16 @@ class Run:
         return started
 
     def limit(self, *workers: Worker, **seconds: float) -> None:
-        """Set the limits `silent`, `timeout` and `store_call` of running workers. All others become NEVER."""
-        limits = {"silent": NEVER, "timeout": NEVER, "store_call": NEVER} | seconds
+        """Set the limits `heartbeat_timeout`, `timeout` and `store_call` of running workers. All others become NEVER."""
+        limits = {"heartbeat_timeout": NEVER, "timeout": NEVER, "store_call": NEVER} | seconds
         for worker in workers:
             worker.tell("limits", limits)
         self.until(lambda: all(w.events("limits")[-1:] == [{"event": "limits", **limits}] for w in workers))
 
     @contextmanager
     def impatient(self, *workers: Worker) -> Iterator[None]:
-        """Within the block, these workers exclude a worker that is silent for SILENT seconds."""
-        self.limit(*workers, silent=SILENT)
+        """Within the block, these workers exclude a worker that is silent for HEARTBEAT_TIMEOUT seconds."""
+        self.limit(*workers, heartbeat_timeout=HEARTBEAT_TIMEOUT)
         yield
         self.limit(*workers)
 

@@ -37,7 +37,7 @@ from relaxc.compiler.ir.program import (
     untransposed,
 )
 from relaxc.compiler.numerics.codecs import encode, round_to
-from relaxc.compiler.numerics.functions import Array, Evaluator, host_number, keep_where_nonfinite
+from relaxc.compiler.numerics.functions import Array, Evaluator, cpu_scalar, keep_where_nonfinite
 from relaxc.compiler.reference.async_schedule import (
     ArrivalModel,
     AsyncRound,
@@ -155,7 +155,7 @@ class PathRunner:
             numbers = {"workers": float(self.workers), "rank": float(w), "t": 0.0}
             for state in body.states:
                 if state.shape == "number":
-                    numbers[state.name] = host_number(state.initial, numbers)
+                    numbers[state.name] = cpu_scalar(state.initial, numbers)
                     continue
                 shape = () if state.shape == "parameter_scalar" else (resized(parameter, state.extent).elements,)
                 store.tensors[w][state.name] = np.zeros(shape, real)
@@ -529,7 +529,7 @@ def _reads_through(fused_kernel: FusedKernel, e: Expression) -> set[str]:
 
 
 class _Numbers(dict[str, float]):
-    """The host scalars of one worker, each evaluated at its first use."""
+    """The CPU scalars of one worker, each evaluated at its first use."""
 
     def __init__(self, run: _Run, path: PathPlan) -> None:
         super().__init__(run.store.numbers[run.w], t=float(run.owner.iteration))

@@ -134,7 +134,7 @@ def _verify_losses(route: Route, feedback: str, kernels: dict[str, Kernel], worl
                 if not isinstance(move, Run) or kernels[move.kernel].decodes:
                     continue
                 kernel = kernels[move.kernel]
-                wanted = feedback == "both" or (feedback == "worker" and kernel.contributes)
+                wanted = feedback == "both" or (feedback == "worker" and kernel.encodes_tensor)
                 _require(kernel.residual == wanted, f"{route.name}: {kernel.name} keeps what {feedback} does not say")
 
 
@@ -162,27 +162,27 @@ def _move(
     worker: _Worker, move: RouteOperation, kernels: dict[str, Kernel], mail: Mail, used: set[tuple[int, int, int]]
 ) -> bool:
     match move:
-        case Send(message=message, made_by=made_by, peer=peer, tag=tag):
+        case Send(message=message, sender=sender, peer=peer, tag=tag):
             key = (worker.rank, peer, tag)
             _require(key not in used, "two messages on one tag between the same workers")
             used.add(key)
-            mail[key] = (message, _sent(worker, message, made_by, peer))
-        case Receive(message=message, made_by=made_by, peer=peer, tag=tag):
+            mail[key] = (message, _sent(worker, message, sender, peer))
+        case Receive(message=message, sender=sender, peer=peer, tag=tag):
             key = (peer, worker.rank, tag)
             if key not in mail:
                 return False
-            sent, worker.held[made_by, message] = mail.pop(key)
+            sent, worker.held[sender, message] = mail.pop(key)
             _require(sent == message, "a receive gets another message than it waits for")
         case Run():
             _kernel(worker, move, kernels[move.kernel])
     return True
 
 
-def _sent(worker: _Worker, message: Message, made_by: int, peer: int) -> SymbolicMessage:
+def _sent(worker: _Worker, message: Message, sender: int, peer: int) -> SymbolicMessage:
     """Return the message to send. Check that a worker resends only its own values, and only to a peer that asked."""
     if message.kind != "values":
-        return worker.held[made_by, message]
-    _require(made_by == worker.rank and message.stage == peer, "resent values have the wrong sender or receiver")
+        return worker.held[sender, message]
+    _require(sender == worker.rank and message.stage == peer, "resent values have the wrong sender or receiver")
     _require(
         (peer, Message(worker.rank, message.chunk, "check")) in worker.held, "values are sent that nobody asked for"
     )
@@ -202,8 +202,8 @@ def _kernel(worker: _Worker, run: Run, kernel: Kernel) -> None:
     if kernel.checks:
         _checked(worker, run, inputs)
         return
-    for (maker, _), resent in zip(run.inputs, run.resent, strict=False):
-        own = maker == worker.rank and resent is None
+    for (sender, _), resent in zip(run.inputs, run.resent, strict=False):
+        own = sender == worker.rank and resent is None
         _require(own or (resent is not None and resent in worker.held), "a code is decoded before its values are there")
     if kernel.decodes:
         _require(run.chunk not in worker.results, "a chunk is decoded twice")

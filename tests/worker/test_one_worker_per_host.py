@@ -174,7 +174,7 @@ def test_the_log_and_the_metrics_give_the_bytes_that_leave_the_host(pool: Pool) 
     assert "on 4 workers" in separate[0]["log"][0] and not separate[0]["warnings"]
     for first, *_ in (shared, separate):
         percent = float(first["log"][0].split("this host sends")[1].split(", ")[-1].split(" %")[0])
-        assert percent == pytest.approx(100 * first["metrics"]["bytes_share"], rel=0.05)
+        assert percent == pytest.approx(100 * first["metrics"]["bytes_fraction"], rel=0.05)
     # Each of two processes sends two of its three messages to the other host.
     assert separate[1]["metrics"]["host_bytes"] == pytest.approx(4 / 3 * separate[1]["metrics"]["bytes_sent"], rel=0.05)
     assert separate[1]["metrics"]["host_bytes"] == pytest.approx(2 * shared[1]["metrics"]["host_bytes"], rel=0.1)

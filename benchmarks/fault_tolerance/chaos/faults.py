@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.fault_tolerance.chaos.cluster import RESTART_AFTER, Cluster
-from benchmarks.fault_tolerance.chaos.task import SILENT, TIMEOUT, Case
+from benchmarks.fault_tolerance.chaos.task import HEARTBEAT_TIMEOUT, TIMEOUT, Case
 from benchmarks.fault_tolerance.chaos.worker import SAVE_EVERY
 
 CHANGE = "Membership.change"
@@ -46,8 +46,8 @@ class Fault:
         self.cluster.send_signal(self.one_process(host), signal.SIGKILL)
 
     def last(self) -> None:
-        """Wait for a time that may be shorter or longer than `silent`."""
-        self.cluster.wait(self.draw.uniform(0.5, 2) * SILENT)
+        """Wait for a time that may be shorter or longer than `heartbeat_timeout`."""
+        self.cluster.wait(self.draw.uniform(0.5, 2) * HEARTBEAT_TIMEOUT)
 
     def remove_victim(self) -> None:
         """Kill the victim, and wait until the others have noticed it, but not until it starts again."""
@@ -225,7 +225,7 @@ def split_network(fault: Fault) -> None:
 # --- the store
 
 
-def restart_store(fault: Fault, after: float = SILENT) -> None:
+def restart_store(fault: Fault, after: float = HEARTBEAT_TIMEOUT) -> None:
     fault.cluster.store.kill()
     fault.cluster.store.join()
     fault.cluster.wait(fault.draw.uniform(0.5, 2) * after)

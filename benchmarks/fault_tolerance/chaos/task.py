@@ -9,7 +9,7 @@ from torch import nn
 
 STEP = 0.25
 """Seconds for which an iteration sleeps, as if it waited for an accelerator."""
-SILENT, TIMEOUT = 2.0, 8.0
+HEARTBEAT_TIMEOUT, TIMEOUT = 2.0, 8.0
 """The limits of the membership in seconds. They are short, so that a short run has room for each kind of fault."""
 BATCH, INPUTS, OUTPUTS, WIDTH = 64, 32, 4, 64
 """BATCH is the number of samples of all workers together."""

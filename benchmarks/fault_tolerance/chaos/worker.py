@@ -100,8 +100,8 @@ class Worker:
     def __init__(self, settings: Settings) -> None:
         self._settings, self._loss_factor, self._leaves = settings, 1.0, False
         self._membership = relaxc.membership(
-            settings.store, min_workers=settings.case.members // 2, silent=task.SILENT, timeout=task.TIMEOUT,
-            sharded=settings.case.shards > 1,
+            settings.store, min_workers=settings.case.members // 2, heartbeat_timeout=task.HEARTBEAT_TIMEOUT,
+            timeout=task.TIMEOUT, sharded=settings.case.shards > 1,
         )  # fmt: skip
         torch.manual_seed(settings.seed)
         self._model = task.make_model(task.WIDTH + (settings.difference == "model"))
@@ -143,9 +143,9 @@ class Worker:
                     words = json.loads(order.read_text())
                     order.unlink()
                     self._carry_out(*words)
-                aborted = self._membership.left_out_count
+                aborted = self._membership.aborted_steps
                 self._step()
-                if self._membership.left_out_count == aborted:
+                if self._membership.aborted_steps == aborted:
                     log.write(json.dumps(self._observe()) + "\n")
                 if relaxed.every(SAVE_EVERY):
                     self._save()

@@ -20,7 +20,7 @@ from benchmarks.fault_tolerance.trainer.cluster import record
 
 STEPS, MICRO_BATCHES, LENGTH, HELD_OUT = 60, 6, 16, 256
 SAVE_STEPS, DDP_TIMEOUT = 10, timedelta(seconds=10)
-"""The settings of the DDP baseline. Its timeout equals relaxc's `silent`, while PyTorch's default is 30 minutes."""
+"""The settings of the DDP baseline. Its timeout is relaxc's `heartbeat_timeout`, and not PyTorch's 30 minutes."""
 TEXT = Path(__file__).parents[3] / "LICENSE"
 
 

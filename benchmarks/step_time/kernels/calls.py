@@ -26,14 +26,14 @@ ELEMENTS = 24_985_600
 KERNELS = {
     "encode": Kernel("encode", "none", averages=False, residual=False, owner=False),
     "encode_with_feedback": Kernel("encode_keep", "none", averages=False, residual=True, owner=False),
-    "average": Kernel("combine", "many", averages=True, residual=False, owner=True),
+    "average": Kernel("reduce", "many", averages=True, residual=False, owner=True),
     "decode": Kernel("decode", "one", averages=False, residual=False, owner=False, decodes=True),
 }
 """The kernel `average` decodes several messages and encodes their mean."""
 INPUTS = 4
 """Messages that are decoded and added by one kernel."""
 SCALARS = [0.01] * 4
-"""Values for the host scalars of a kernel."""
+"""Values for the CPU scalars of a kernel."""
 
 
 class Callbacks:

@@ -12,7 +12,7 @@ Operations on arguments `a`, `b`. Comparisons give booleans, all other operation
 for f64 parameters, else f32):
 
     constant                   the number `detail`, folded in f64
-    given                      host scalar `detail` of the call, rounded once
+    given                      CPU scalar `detail` of the call, rounded once
     count, average             the number of elements of the block; 1 / workers
     index                      the element's number in its block
     near                       the decode reference of the current message: as the call gives it, else operand `detail`

@@ -48,7 +48,7 @@ class KernelScope:
     lets: Mapping[str, Expression]
     operands: Operands = field(default_factory=Operands)
     scalars: dict[Scalar, int] = field(default_factory=dict)
-    """The position of each host scalar among the arguments of the kernel."""
+    """The position of each CPU scalar among the arguments of the kernel."""
     has_reduction: bool = False
 
     def is_scalar(self, e: Expression) -> bool:
@@ -83,7 +83,7 @@ class KernelScope:
 class AlgorithmExpressions(Arithmetic):
     """Adds expressions of an algorithm to a section.
 
-    Unlike in codecs, division follows IEEE 754. The largest subexpressions that are host scalars become arguments of
+    Unlike in codecs, division follows IEEE 754. The largest subexpressions that are CPU scalars become arguments of
     the kernel. A let is computed where it is first read.
     """
 
@@ -139,7 +139,7 @@ class AlgorithmExpressions(Arithmetic):
 class FusedKernelCode:
     kernel: BlockKernel
     numbers: tuple[Scalar, ...]
-    """The host scalars that are its arguments, in order."""
+    """The CPU scalars that are its arguments, in order."""
 
     @property
     def depends_on_dtype(self) -> bool:

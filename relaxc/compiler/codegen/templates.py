@@ -216,7 +216,7 @@ class KernelView:
         self.counts_blocks = bool(self.references) or has_check
         self.first_total = literal(_first_total(kernel.gather), kernel.real)
         self.scalars = sorted({int(v.detail or 0) for v in self.values if v.op == "given"})
-        """Numbers of the host scalars that it reads."""
+        """Numbers of the CPU scalars that it reads."""
         self.stores_scalar = any(a.stored and a.operand.type == OperandType.SCALAR for a in self.arrays)
 
     def has(self, op: str) -> bool:

@@ -104,7 +104,7 @@ def _scalar(name: str, value: Number) -> str:
 
 
 def _to_expression(scalar: Number) -> Expression:
-    """Convert a host scalar of the manifest into an expression. A state's guard becomes `finite`, as in a kernel."""
+    """Convert a CPU scalar of the manifest into an expression. A state's guard becomes `finite`, as in a kernel."""
     match scalar:
         case ("where", ("<=", ("abs", tested), sys.float_info.max), new, old) if tested == new:
             return _to_expression((FINITE, new, old))

@@ -1,4 +1,4 @@
-"""Host scalars as plain data for the manifest.
+"""CPU scalars as plain data for the manifest.
 
 `lr / (1 - 0.9)` becomes ("/", "lr", 0.09999999999999998). plan/scalar_expressions.py evaluates this form at run
 time.
@@ -29,7 +29,7 @@ def plain(e: Expression, definition: Callable[[str], Expression | None] = lambda
             return name_of(e)
         case Apply(function=function, arguments=arguments):
             return _folded((function, *(plain(a, definition) for a in arguments)))
-    raise TypeError(f"{e} is not a host scalar")
+    raise TypeError(f"{e} is not a CPU scalar")
 
 
 def _folded(scalar: Scalar) -> Scalar:

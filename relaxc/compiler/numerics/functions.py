@@ -157,11 +157,11 @@ REDUCE: dict[str, Callable[[Array], Array]] = {
 
 
 def no_round(topology: Topology) -> float:
-    raise ValueError(f"own({topology}) is only known in a round of the topology")
+    raise ValueError(f"self_weight({topology}) is only known in a round of the topology")
 
 
 def is_number(e: Expression, numbers: Container[str]) -> bool:
-    """Whether `e` is a host scalar, given the names of host scalars."""
+    """Whether `e` is a CPU scalar, given the names of CPU scalars."""
     match e:
         case Constant() | SelfWeight():
             return True
@@ -172,13 +172,13 @@ def is_number(e: Expression, numbers: Container[str]) -> bool:
     return False
 
 
-def host_number(e: Expression, numbers: Mapping[str, float], self_weights: SelfWeights = no_round) -> float:
-    """The value of a host scalar."""
+def cpu_scalar(e: Expression, numbers: Mapping[str, float], self_weights: SelfWeights = no_round) -> float:
+    """The value of a CPU scalar."""
     return scalar_expressions.evaluate(_plain(e, self_weights), numbers)
 
 
 def _plain(e: Expression, self_weights: SelfWeights) -> Any:
-    """A host scalar in the form of plan/scalar_expressions.py."""
+    """A CPU scalar in the form of plan/scalar_expressions.py."""
     match e:
         case Constant(value=value):
             return value
@@ -188,37 +188,37 @@ def _plain(e: Expression, self_weights: SelfWeights) -> Any:
             return name_of(e)
         case Apply(function=function, arguments=arguments):
             return (function, *(_plain(a, self_weights) for a in arguments))
-    raise TypeError(f"not a host scalar: {e}")
+    raise TypeError(f"not a CPU scalar: {e}")
 
 
 @dataclass
 class Evaluator:
     """Evaluate the expressions of an algorithm in numpy, on one worker's tensor of one parameter.
 
-    Host scalars are computed in f64 (plan/scalar_expressions.py). If a tensor is combined with host scalars, the
-    largest subexpression that is a host scalar is computed first and rounded once to the arithmetic type. From there on
+    CPU scalars are computed in f64 (plan/scalar_expressions.py). If a tensor is combined with CPU scalars, the
+    largest subexpression that is a CPU scalar is computed first and rounded once to the arithmetic type. From there on
     each operation rounds to that type. Parameter scalars are arrays of shape ().
     """
 
     real: Any
     """The arithmetic type: numpy's float32 or float64."""
     numbers: Mapping[str, float]
-    """Host scalars by name."""
+    """CPU scalars by name."""
     tensors: Mapping[str, Array]
     """Tensors of shape (elements,) and parameter scalars of shape (), in the arithmetic type."""
-    own: SelfWeights = no_round
+    self_weights: SelfWeights = no_round
     functions: Mapping[str, Function] = field(default_factory=lambda: ALGORITHM)
 
     def value(self, e: Expression) -> float | Array:
-        """A float if `e` is a host scalar, else an array."""
+        """A float if `e` is a CPU scalar, else an array."""
         if is_number(e, self.numbers):
-            return host_number(e, self.numbers, self.own)
+            return cpu_scalar(e, self.numbers, self.self_weights)
         with np.errstate(all="ignore"):
             return self.array(e)
 
     def array(self, e: Expression) -> Array:
         if is_number(e, self.numbers):
-            return np.asarray(host_number(e, self.numbers, self.own), self.real)
+            return np.asarray(cpu_scalar(e, self.numbers, self.self_weights), self.real)
         match e:
             case Read() | Optimizer():
                 return self.tensors[name_of(e)]

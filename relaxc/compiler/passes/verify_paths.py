@@ -133,8 +133,8 @@ class _PathVerifier:
         finished.add(number)
 
     def scalars(self) -> None:
-        """Check that each host scalar is defined once, and that each state has a last value."""
+        """Check that each CPU scalar is defined once, and that each state has a last value."""
         names = [name for name, _ in self.path.numbers]
-        require(len(set(names)) == len(names), "a host scalar is defined twice")
+        require(len(set(names)) == len(names), "a CPU scalar is defined twice")
         for state, name in self.path.states:
             require(name in names, f"state {state} has no last value")

@@ -150,7 +150,7 @@ def stagger_offsets(program: ProgramPlan | None, before: int, total: int, worker
         return ()
     scalars = {"t": 0.0, "workers": float(workers)}
     for state in program.states:
-        if state.shape == Shape.HOST_SCALAR:
+        if state.shape == Shape.CPU_SCALAR:
             scalars[state.name] = evaluate(state.initial, scalars)
     staggered = [c for c in program.control if c.kind == ControlKind.EVERY and c.how == "staggered"]
     return tuple((c.block, stagger_offset(before, total, evaluate(c.value, scalars))) for c in staggered)

@@ -100,7 +100,7 @@ class Schedule:
     workers: int
     rank: int
     bodies: tuple[int, ...]
-    """The index of the body that governs each parameter."""
+    """The index of the first body that matches each parameter."""
     gradient_buckets: tuple[ScheduledBucket, ...]
     """The buckets of the gradient exchange, in the order in which they are sent."""
     program_buckets: tuple[ScheduledBucket, ...]
@@ -141,9 +141,9 @@ def schedule_plan(
             elements. Statements and buckets always follow the whole parameters.
 
     Raises:
-        ModelError: RX0401, if no statement governs a parameter.
+        ModelError: RX0401, if no statement matches a parameter.
     """
-    manifest, bodies = with_grown_buckets(manifest, parameters, workers), govern(manifest, parameters)
+    manifest, bodies = with_grown_buckets(manifest, parameters, workers), match_bodies(manifest, parameters)
 
     def scheduled(
         buckets: Sequence[Bucket], programs: Sequence[ProgramPlan | None], first: int
@@ -185,22 +185,22 @@ def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:
     return [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
 
 
-def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
-    """The index of the body that governs each parameter. Raises ModelError (RX0401) where there is none."""
+def match_bodies(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
+    """The index of the first body that matches each parameter. Raises ModelError (RX0401) where there is none."""
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     missing = [p.name for p, body in zip(parameters, bodies, strict=True) if body is None]
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         raise ModelError(
             "RX0401",
-            f"no statement of {manifest.spec} governs parameter {missing[0]}{more}",
+            f"no statement of {manifest.spec} matches parameter {missing[0]}{more}",
             "end the spec with a statement that has no selector, such as `relax gradients`",
         )
     return tuple(body for body in bodies if body is not None)
 
 
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Return the user's statements for a name or a role that govern none of the parameters."""
+    """Return the user's statements for a name or a role that match none of the parameters."""
     if manifest.is_from_library:
         return []
     used = set(assign([body.selector for body in manifest.bodies], parameters))

@@ -278,8 +278,8 @@ class _Binding:
 
     def _holder(self, key: _Key) -> _Key:
         """Return the message whose memory this message reuses, or else the message itself."""
-        maker, message = key
-        is_received_result = maker != self.rank and message.stage == 1
+        sender, message = key
+        is_received_result = sender != self.rank and message.stage == 1
         return (self.rank, Message(0, message.chunk)) if self.reuses and is_received_result else key
 
     def _bytes_of(self, message: Message) -> int:
@@ -321,14 +321,14 @@ class _Binding:
         """The buffer that lists the blocks which this message sends again."""
         if resent is None:
             return -1
-        maker, message = resent
-        return self.buffer((message.stage, Message(maker, message.chunk, "check")))
+        sender, message = resent
+        return self.buffer((message.stage, Message(sender, message.chunk, "check")))
 
     def _message_action(self, operation: Send | Receive) -> Action:
         message = operation.message
         peer = operation.peer
         tag = self.first_tag + operation.tag
-        key = (operation.made_by, message)
+        key = (operation.sender, message)
         is_send = isinstance(operation, Send)
         if message.kind != "values":
             kind = ActionKind.SEND if is_send else ActionKind.RECEIVE
@@ -350,7 +350,7 @@ class _Binding:
         kernel = self.kernels[call[0].kernel]
         inputs = tuple(self.buffer(*keys) for keys in _inputs(call))
         output = -1 if first.output is None else self.buffer(*self._outputs(call))
-        own = next((n for n, (maker, _) in enumerate(first.inputs) if maker == self.rank), -1)
+        own = next((n for n, (sender, _) in enumerate(first.inputs) if sender == self.rank), -1)
         ranges = tuple(r for run in call for r in self.chunks.chunks[run.chunk])
         action = Action(ActionKind.RUN, kernel, ranges, inputs, output, own=own)
         if kernel.checks:

@@ -157,7 +157,7 @@ class Forecast:
     """Predicts one plan on one model, for networks with `per_host` workers on each host.
 
     If the plan has `phase` blocks, only the last block is predicted. A method without a `processor` runs the kernels
-    on the profile's device. Raises ModelError (RX0401) if no statement governs a parameter.
+    on the profile's device. Raises ModelError (RX0401) if no statement matches a parameter.
     """
 
     def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_host: int = 1) -> None:

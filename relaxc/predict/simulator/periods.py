@@ -23,7 +23,7 @@ def initial_scalars(program: ProgramPlan, workers: int) -> dict[str, float]:
     """Return `t`, `workers`, `rank` and the scalar states of rank 0 before the first iteration."""
     scalars = {"t": 0.0, "workers": float(workers), "rank": 0.0}
     for state in program.states:
-        if state.shape == Shape.HOST_SCALAR:
+        if state.shape == Shape.CPU_SCALAR:
             scalars[state.name] = evaluate(state.initial, scalars)
     return scalars
 

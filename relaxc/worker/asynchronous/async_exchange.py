@@ -23,7 +23,7 @@ import torch
 
 from relaxc.build import native
 from relaxc.comm.failure import LOST_WORKER_HELP, FailureMonitor, first_line
-from relaxc.comm.failure_detector import SILENT, Wait
+from relaxc.comm.failure_detector import HEARTBEAT_TIMEOUT, Wait
 from relaxc.errors import WorkerLost
 from relaxc.plan.enums import ExchangeKind, OperationKind, Stage
 from relaxc.plan.manifest import OperationPlan, PathPlan, ProgramPlan
@@ -218,7 +218,7 @@ class AsyncExchange:
     def last_stage(self, path: PathPlan) -> Stage | None:
         """Return the last stage of `path` that encodes messages or saves values for the result.
 
-        None is the end of the iteration. It applies if host scalars are captured, since the step may still read them.
+        None is the end of the iteration. It applies if CPU scalars are captured, since the step may still read them.
         """
         if path.predicate_values not in self._last_stages:
             stages = [name for name, operations in path.stages.items() if any(map(self._prepares_round, operations))]
@@ -291,7 +291,7 @@ class AsyncExchange:
         """Update the status. Returns False when the round has ended.
 
         A broken connection is no verdict, since a healthy worker also closes its connections when it leaves a view. The
-        round stays in flight until the failure detector has found a lost peer, or for SILENT seconds at most.
+        round stays in flight until the failure detector has found a lost peer, for HEARTBEAT_TIMEOUT at most.
         """
         failure = next(filter(None, (self.engine.failure(job) for job in work.jobs)), None)
         if failure is None and all(self.engine.is_done(job) for job in work.jobs):
@@ -301,7 +301,7 @@ class AsyncExchange:
         elif not work.is_aborted:
             if failure is not None and not work.error:
                 work.error = failure[2]
-                work.deadline = min(work.deadline, time.monotonic() + SILENT)
+                work.deadline = min(work.deadline, time.monotonic() + HEARTBEAT_TIMEOUT)
             self._abort_if_hopeless(work, -1 if failure is None else failure[1])
         return work.status is Status.IN_FLIGHT
 

@@ -215,7 +215,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = CPU) -> BucketMe
 
     return BucketMemory(
         program.transfers,
-        {s.name: of_shape(s, F8 if s.is_f8 else real) for s in program.states if s.shape != Shape.HOST_SCALAR},
+        {s.name: of_shape(s, F8 if s.is_f8 else real) for s in program.states if s.shape != Shape.CPU_SCALAR},
         tuple(tuple(temporary(s, F8 if s.is_f8 else real) for _ in range(s.copies)) for s in program.saved_values),
         tuple(tuple(temporary(t, sent) for _ in range(t.copies if t.has_buffer else 0)) for t in program.transfers),
         tuple(map(residuals, program.transfers)),

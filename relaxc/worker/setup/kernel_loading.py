@@ -41,7 +41,7 @@ REST = 37
 TENSOR_BLOCK = 1024
 """The block size that is tested for a codec `per tensor`."""
 SCALARS = 256
-"""The number of host scalars that a kernel gets. No kernel reads more."""
+"""The number of CPU scalars that a kernel gets. No kernel reads more."""
 NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)
 """The kinds of operands that get positive inputs, since they often hold scales or squares."""
 F64_TOLERANCE = 1e-11

@@ -21,7 +21,7 @@ from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_se
 from relaxc.plan.enums import ExchangeKind
 from relaxc.plan.manifest import NO_SAMPLE, BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import Parameter
-from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_statements
+from relaxc.plan.schedule.plan_schedule import Schedule, match_bodies, schedule_plan, unused_statements
 from relaxc.plan.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
 from relaxc.plan.topology.registry import changes, directed, unsupported_size
 from relaxc.plan.topology.topology import from_plain
@@ -59,8 +59,8 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Warn of each statement for a name or a role that governs nothing."""
-    return [f"`{each}` governs no parameter of this model" for each in unused_statements(manifest, parameters)]
+    """Warn of each statement for a name or a role that matches nothing."""
+    return [f"`{each}` matches no parameter of this model" for each in unused_statements(manifest, parameters)]
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
@@ -106,7 +106,7 @@ def schedule_model(
 
     Raises ModelError (RX0401, RX0414 to RX0417) or ExchangeError (RX0608, RX0614) if the plan can't serve the model.
     """
-    bodies = govern(manifest, parameters.parameters)
+    bodies = match_bodies(manifest, parameters.parameters)
     groups = find_groups(manifest, parameters, bodies, optimizers, workers)
     refuse_settings(manifest, bodies, groups, optimizers)
     _refuse_large(manifest, parameters, bodies)

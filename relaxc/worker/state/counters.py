@@ -1,4 +1,4 @@
-"""Saves and restores the host scalars and counters of lockstep groups, which are the `control/` keys of a `State`."""
+"""Saves and restores the CPU scalars and counters of lockstep groups, which are the `control/` keys of a `State`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from relaxc.worker.state.state import CONTROL, State
 
 
 def control_prefix(group: LockstepGroup) -> str:
-    """Return the start of the keys of a lockstep group's host scalars and counters."""
+    """Return the start of the keys of a lockstep group's CPU scalars and counters."""
     first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.index)
     return f"{CONTROL}{first.name}/"
 

@@ -20,7 +20,7 @@ IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
 QUEUE = "/queue/"
 CAPTURED = "/captured/"
-"""A key that contains QUEUE or CAPTURED names a counter or a host scalar of a delayed exchange."""
+"""A key that contains QUEUE or CAPTURED names a counter or a CPU scalar of a delayed exchange."""
 
 
 def snapshot_keeping_exchanges(scheduled: ScheduledPlan, connection: Connection) -> State:

@@ -200,7 +200,7 @@ def test_an_error_in_a_body_with_several_uses_is_reported_once() -> None:
         ("phase a for p { step }", "length"),
         ("weight = mix(weight, p)", "topology"),
         ("weight = mix(weight, lazy(p))", "topology"),
-        ("weight *= own(p)", "topology"),
+        ("weight *= self_weight(p)", "topology"),
         ("grad = mean(grad, compress = p)", "codec"),
         ("grad = mean(grad, compress = qsgd(p))", "number"),
         ("grad = mean(grad, compress = topk(1%, p))", "codec"),

@@ -48,14 +48,14 @@ def test_a_kernel_names_its_own_statements_in_both_sources() -> None:
     assert ["let change = encode(weight - seen, fp16)", "seen += decode(change)"] in found.values()
     assert ["weight = mix(change, ring) - old"] in found.values()
     assert ["seen = average / norm(seen)"] in [lines[-1:] for lines in found.values()]
-    assert [lines for symbol, lines in found.items() if "combine" in symbol] == [[MEAN]]
+    assert [lines for symbol, lines in found.items() if "reduce" in symbol] == [[MEAN]]
 
 
 def test_a_shared_kernel_names_all_its_statements() -> None:
     body = "step  weight = mean(weight, compress = bf16)  weight += mean(grad, compress = bf16)"
     found = statements_by_kernel(sources_of(f"algorithm a() {{ {body} }} relax with a").kernels)
-    [combine] = [lines for symbol, lines in found.items() if "combine" in symbol]
-    assert [line.partition(",")[0] for line in combine] == ["weight = mean(weight", "weight += mean(grad"]
+    [reduce] = [lines for symbol, lines in found.items() if "reduce" in symbol]
+    assert [line.partition(",")[0] for line in reduce] == ["weight = mean(weight", "weight += mean(grad"]
 
 
 @pytest.mark.parametrize("name", ["sparseloco", *one_in(12, library.specs())])

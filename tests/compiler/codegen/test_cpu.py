@@ -10,7 +10,7 @@ from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.templates import literal
 from relaxc.plan.routes import Kernel
 
-KEEP = Kernel("contribute", "none", averages=False, residual=True, owner=False)
+KEEP = Kernel("encode", "none", averages=False, residual=True, owner=False)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.plan.manifest import SCRATCH_ROUNDED, LaunchPlan
 from relaxc.plan.message_layout import Layout
 
-KEEP, COMBINE, SPREAD = ROUTES[:3]
+KEEP, REDUCE, DECODE = ROUTES[:3]
 
 
 def kernel(codec: Codec, route=KEEP, dtype: str = "f32") -> BlockKernel:
@@ -98,23 +98,23 @@ def test_an_encoder_reads_each_operand_once(codec):
 
 
 def test_the_sum_of_many_messages_stays_in_registers():
-    text = source(kernel(codecs.minmax(8), COMBINE))
+    text = source(kernel(codecs.minmax(8), REDUCE))
     assert reads(text, "in2") == 1
     assert "total_here[j] = " in text
     assert " total[" not in text
 
 
 def test_messages_that_are_decoded_as_a_whole_are_summed_in_scratch():
-    assert "relaxrt::store_vector(total + base, total_here)" in source(kernel(codecs.topk(0.1, 512), COMBINE))
-    assert not cuda.sums_in_registers(kernel(codecs.topk(0.1, 512), COMBINE))
+    assert "relaxrt::store_vector(total + base, total_here)" in source(kernel(codecs.topk(0.1, 512), REDUCE))
+    assert not cuda.sums_in_registers(kernel(codecs.topk(0.1, 512), REDUCE))
     assert not cuda.sums_in_registers(kernel(codecs.dct(), MEAN))
     assert not cuda.sums_in_registers(kernel(codecs.minmax(8), KEEP))
     assert cuda.sums_in_registers(kernel(codecs.minmax(8), MIX))
 
 
 def test_kernels_without_shared_data_have_no_barrier():
-    assert "__syncthreads" not in source(kernel(codecs.minmax(8), SPREAD))
-    assert "__shared__" not in source(kernel(codecs.minmax(8), SPREAD))
+    assert "__syncthreads" not in source(kernel(codecs.minmax(8), DECODE))
+    assert "__shared__" not in source(kernel(codecs.minmax(8), DECODE))
     assert "__syncthreads" in source(kernel(codecs.minmax(8), KEEP))
 
 
@@ -164,7 +164,7 @@ def test_scratch_is_in_shared_memory_unless_it_is_too_large():
     assert whole.scratch_per_element == 3 * 4  # the value to encode, the residual, the levels
     assert whole.scratch_bytes(17) == 12 * 2 * SCRATCH_ROUNDED
     assert whole.scratch_bytes(0) == 0
-    assert launch(kernel(codecs.minmax(8), SPREAD)).scratch_bytes(512) == 0
+    assert launch(kernel(codecs.minmax(8), DECODE)).scratch_bytes(512) == 0
 
 
 def test_a_top_of_few_elements_has_few_bins():

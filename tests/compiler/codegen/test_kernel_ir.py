@@ -51,21 +51,21 @@ kernel encode: minmax(8, 512, False), bf16 in f32, inputs none
     %21[i] = where(%20, %17, %1)
     field 2[i] <- %14
     operand 1[i] <- %21"""
-    assert str(build_kernel("encode", codecs.minmax(8), KERNELS["contribute"], "bf16")) == text
+    assert str(build_kernel("encode", codecs.minmax(8), KERNELS["encode"], "bf16")) == text
 
 
 def test_many_messages_have_a_section_of_their_own():
-    combine = build_kernel("k", codecs.minmax(8), KERNELS["combine"], "f32")
-    assert combine.gather is not None and ops(combine.gather).count("field") == 3
-    assert "field" not in ops(combine.main)
-    spread = build_kernel("k", codecs.minmax(8), KERNELS["spread"], "f32")
-    assert spread.gather is None and ops(spread.main).count("field") == 3
+    reduce = build_kernel("k", codecs.minmax(8), KERNELS["reduce"], "f32")
+    assert reduce.gather is not None and ops(reduce.gather).count("field") == 3
+    assert "field" not in ops(reduce.main)
+    decode = build_kernel("k", codecs.minmax(8), KERNELS["decode"], "f32")
+    assert decode.gather is None and ops(decode.main).count("field") == 3
 
 
 def test_a_decoder_computes_only_what_it_needs():
-    spread = build_kernel("k", codecs.onebit(), KERNELS["spread"], "f32")
-    assert spread.main.stages == 1
-    assert sorted(set(ops(spread.main))) == ["constant", "field", "mul", "sub"]
+    decode = build_kernel("k", codecs.onebit(), KERNELS["decode"], "f32")
+    assert decode.main.stages == 1
+    assert sorted(set(ops(decode.main))) == ["constant", "field", "mul", "sub"]
 
 
 def test_arithmetic_is_f64_for_f64_tensors_alone():
@@ -78,7 +78,7 @@ def test_f32_fields_are_rounded_only_for_f64_arithmetic():
     assert ops(build_kernel("k", codecs.minmax(8), PLAIN, "f64").main).count("narrow") == 2
 
 
-@pytest.mark.parametrize("kernel", ["contribute", "combine"])
+@pytest.mark.parametrize("kernel", ["encode", "reduce"])
 def test_cheap_values_are_not_kept_in_scratch(kernel):
     assert not scratch(build_kernel("k", codecs.minmax(8), KERNELS[kernel], "f32").main)
 
@@ -97,7 +97,7 @@ def test_the_residual_is_overwritten_after_its_last_load():
         CodecLet("top", Reduce("max", X)),
         SendField(1, "unused", Reduce("sum", apply("-", X, Read("top")))),
     )
-    main = build_kernel("k", Codec("odd", layout, steps, Read("used"), False), KERNELS["contribute"], "f32").main
+    main = build_kernel("k", Codec("odd", layout, steps, Read("used"), False), KERNELS["encode"], "f32").main
     assert {s.target: s.stage for s in main.stores} == {"field": 2, "operand": 2}
     assert main.stages == 3
 

@@ -124,13 +124,13 @@ def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
     assert (plan.statement, plan.replication, plan.staleness) == ("relax gradients", "local", 2)
     kernels = plan.gradient.exchange.kernels
     assert {(k.kernel, k.dtype) for k in kernels} == {
-        (name, dtype) for name in ("contribute", "combine", "spread") for dtype in ("f32", "f16", "bf16", "f64")
+        (name, dtype) for name in ("encode", "reduce", "decode") for dtype in ("f32", "f16", "bf16", "f64")
     }
     names = {k.kernel: tuple(map(str, k.operands)) for k in kernels}
-    assert names == {"contribute": ("value", "residual"), "combine": ("residual",), "spread": ("value",)}
+    assert names == {"encode": ("value", "residual"), "reduce": ("residual",), "decode": ("value",)}
     symbols = {(k.kernel, k.dtype): k.symbol for k in kernels}
-    assert len({symbols["contribute", d] for d in ("f32", "f16", "bf16", "f64")}) == 4
-    assert symbols["combine", "bf16"] == symbols["combine", "f32"] != symbols["combine", "f64"]
+    assert len({symbols["encode", d] for d in ("f32", "f16", "bf16", "f64")}) == 4
+    assert symbols["reduce", "bf16"] == symbols["reduce", "f32"] != symbols["reduce", "f64"]
 
 
 def test_buffer_kernels_work_in_the_arithmetic_type():
@@ -138,18 +138,18 @@ def test_buffer_kernels_work_in_the_arithmetic_type():
     made = replace(body(FusedKernel((), ()), transfer=buffered), paths=(line(),))
     (plan,) = emitted(made, [Parameter(0, "a", (2,), "bf16")]).manifest.bodies[0].program.transfers
     assert [(k.kernel, k.dtype, k.symbol[-3:]) for k in plan.exchange.kernels] == [
-        ("contribute", "bf16", "f32"), ("gather", "bf16", "f32"),
+        ("encode", "bf16", "f32"), ("gather", "bf16", "f32"),
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize(
     ("kind", "sends_from", "receives_into", "names"),
     [
-        ("mean", "buffer", "buffer", ["contribute", "combine", "spread"]),
-        ("mean", "message", "buffer", ["combine", "spread"]),
-        ("mean", "message", "message", ["combine"]),
+        ("mean", "buffer", "buffer", ["encode", "reduce", "decode"]),
+        ("mean", "message", "buffer", ["reduce", "decode"]),
+        ("mean", "message", "message", ["reduce"]),
         ("mix", "message", "buffer", ["gather"]),
-        ("mix", "buffer", "message", ["contribute"]),
+        ("mix", "buffer", "message", ["encode"]),
     ],
 )
 def test_steps_in_fused_kernels_have_no_kernel_of_their_own(kind, sends_from, receives_into, names):

@@ -28,7 +28,7 @@ def ops(section) -> list[str]:
 
 
 def test_the_ir_of_a_fused_update():
-    """Adam with bias correction has one host scalar as an argument, and loads and stores each tensor once."""
+    """Adam with bias correction has one CPU scalar as an argument, and loads and stores each tensor once."""
     text = """\
 kernel k: between exchanges, bf16 in f32, inputs none
   operands m: real, grad: tensor, v: real, weight: tensor
@@ -134,7 +134,7 @@ def test_states_can_have_names_that_are_keywords_of_cpp():
     assert "double_p0" in source and " n_p1" in source
 
 
-def test_the_largest_host_scalars_are_arguments():
+def test_the_largest_cpu_scalars_are_arguments():
     rate = apply("*", Read("lr"), apply("+", Read("rate.now"), 1))
     stores = (
         store_to("grad", apply("*", rate, G)),

@@ -241,7 +241,7 @@ def test_a_kernel_stores_only_the_last_of_the_weights_around_a_delayed_block() -
     check_agreement(program(algorithm(twice, "")), 2, 3)
 
 
-def test_a_path_lists_its_captured_host_scalars() -> None:
+def test_a_path_lists_its_captured_cpu_scalars() -> None:
     path = body(algorithm(*ALGORITHMS["a captured number"])).paths[0]
     assert path.captures == ((1, "late.1.rate", "rate"),)
 

@@ -22,7 +22,7 @@ WRITTEN = [
     "(-weight) ^ 2", "weight ^ -lr", "weight ^ grad ^ lr", "(weight ^ grad) ^ lr", "weight * -grad", "-(weight + grad)",
     "-(-weight)", "not weight < grad", "not weight < grad and grad < lr", "(weight or grad) and lr",
     "weight == (grad == lr)", "where(weight >= 0, 1, -1)", "1e-08 * weight", "0.1 + weight", "2.5e+20 * weight",
-    "(weight < grad) + 1", "norm(grad) * clamp(weight, -1, 1)", "optimizer.eps * weight", "own(lazy(ring)) * weight",
+    "(weight < grad) + 1", "norm(grad) * clamp(weight, -1, 1)", "optimizer.eps * weight", "self_weight(lazy(ring)) * weight",
     "dot(grad + lr, weight * grad)", "dot(grad, 1)",
 ]  # fmt: skip
 

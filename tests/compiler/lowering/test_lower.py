@@ -64,7 +64,7 @@ EXPANSIONS = {
 @pytest.mark.parametrize("spec", EXPANSIONS)
 def test_the_program_of_a_statement(spec: str) -> None:
     printed = print_program(program(spec))
-    assert printed == f"# governs every parameter\nalgorithm body0() {{\n{EXPANSIONS[spec]}}}\n"
+    assert printed == f"# matches every parameter\nalgorithm body0() {{\n{EXPANSIONS[spec]}}}\n"
 
 
 @pytest.mark.parametrize("name", one_in(4, library.specs()))
@@ -212,7 +212,7 @@ def test_a_codec_in_an_algorithm_can_take_another_codec(parameters: str, codec: 
 
 def test_topologies_are_plain_data() -> None:
     body = body_of(
-        "step weight = mix(weight, topology) * own(lazy(topology))", "topology = ring", "{ topology = torus }"
+        "step weight = mix(weight, topology) * self_weight(lazy(topology))", "topology = ring", "{ topology = torus }"
     )
     parts = list(subexpressions(body.statements[1].value))  # type: ignore[union-attr]
     assert [getattr(e, "topology", None) for e in parts if hasattr(e, "topology")] == [

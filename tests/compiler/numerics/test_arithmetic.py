@@ -1,4 +1,4 @@
-"""Arithmetic of algorithms: host scalars, rounding, IEEE division, norms and finite states."""
+"""Arithmetic of algorithms: CPU scalars, rounding, IEEE division, norms and finite states."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from relaxc.compiler.ir.program import Constant, Optimizer, Read, Reduce, SelfWeight
-from relaxc.compiler.numerics.functions import Evaluator, host_number, is_number, keep_where_nonfinite
+from relaxc.compiler.numerics.functions import Evaluator, cpu_scalar, is_number, keep_where_nonfinite
 from relaxc.plan.topology.topology import Topology
 
 apply = codecs.apply
@@ -18,7 +18,7 @@ def value(e, real=np.float32, numbers=None, **tensors):
     return Evaluator(real, numbers or {}, {k: np.asarray(v, real) for k, v in tensors.items()}).value(e)
 
 
-def test_host_scalars_are_computed_in_f64_and_rounded_once():
+def test_cpu_scalars_are_computed_in_f64_and_rounded_once():
     """In (1 / 7 / 5) * m, rounding each division to f32 would give another quotient."""
     e = apply("*", apply("/", apply("/", Read("a"), 7), 5), M)
     wanted = np.float32(1 / 7 / 5)
@@ -33,10 +33,10 @@ def test_operations_on_tensors_round_each_time():
     assert value(e, numbers={"a": 1 / 3, "b": 0.7}, m=[m]) == np.float32(m * a) / b
 
 
-def test_a_host_scalar_is_a_float():
+def test_a_cpu_scalar_is_a_float():
     e = apply("-", 1, apply("^", Read("b"), apply("+", Read("t"), 1)))
     assert is_number(e, {"b", "t"}) and not is_number(e, {"b"})
-    assert value(e, numbers={"b": 0.9, "t": 2.0}) == host_number(e, {"b": 0.9, "t": 2.0}) == 1 - 0.9**3
+    assert value(e, numbers={"b": 0.9, "t": 2.0}) == cpu_scalar(e, {"b": 0.9, "t": 2.0}) == 1 - 0.9**3
 
 
 def test_division_is_ieee():
@@ -84,7 +84,7 @@ def test_settings_and_states_of_the_optimizer_have_a_prefix():
     assert Evaluator(np.float64, {"optimizer.weight_decay": 0.5}, tensors).value(e).tolist() == [1, 2]
 
 
-def test_a_self_weight_is_a_host_scalar():
+def test_a_self_weight_is_a_cpu_scalar():
     ring = Topology("ring")
     found = Evaluator(np.float64, {}, {"m": np.array([3.0])}, lambda t: {ring: 0.25}[t]).value(
         apply("*", SelfWeight(ring), M)

@@ -73,7 +73,7 @@ CODEC = Codec(
     False,
 )
 """A codec that sends each function of x, -x and floor(x)."""
-CONTRIBUTE = ROUTES["all"].kernels("none")[0]
+ENCODE = ROUTES["all"].kernels("none")[0]
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +89,7 @@ def fused() -> dict[str, FusedKernelCode]:
 def library(fused: dict[str, FusedKernelCode]) -> Any:
     if shutil.which("g++") is None:
         pytest.skip("no g++ on this machine")
-    coded = build_kernel("codec", CODEC, CONTRIBUTE, "f32")
+    coded = build_kernel("codec", CODEC, ENCODE, "f32")
     return ctypes.CDLL(str(build_kernels(emit_kernels([*(f.kernel for f in fused.values()), coded]))))
 
 
@@ -113,5 +113,5 @@ def meaning(e: Expression, given: dict[str, Any]) -> Any:
 def test_codec_kernels_compute_each_function_as_numpy(library: Any) -> None:
     x = values(np.float32)["a"]
     segment = Segment(x, np.zeros_like(x), [], 0, 0)
-    message, _, _ = measured(library["codec"], CODEC, CONTRIBUTE, "f32", [segment], 1)
-    assert message == expected(CODEC, CONTRIBUTE, "f32", segment, 1)[0]
+    message, _, _ = measured(library["codec"], CODEC, ENCODE, "f32", [segment], 1)
+    assert message == expected(CODEC, ENCODE, "f32", segment, 1)[0]

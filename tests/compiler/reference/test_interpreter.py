@@ -524,7 +524,7 @@ def test_a_round_counts_the_runs_of_the_nearest_block(period: int) -> None:
 
 
 def test_own_is_the_self_weight_of_this_round() -> None:
-    i = simple(algorithm("weight = own(chain) + 0 * weight"), 3)
+    i = simple(algorithm("weight = self_weight(chain) + 0 * weight"), 3)
     ones(i, [0] * 3)
     wanted = [dict(weights(Topology("chain"), 3, 0, SEED, rank))[rank] for rank in range(3)]
     assert [w[0][0] for w in i.weights] == pytest.approx(wanted)

@@ -59,9 +59,9 @@ def test_a_guessed_output_layer_is_named(results: dict[str, Any]) -> None:
     assert "guess" not in traced and untraced.count("The guess gives this role to lm_head.weight.") == 1
 
 
-def test_a_statement_that_governs_no_parameter_is_named(results: dict[str, Any]) -> None:
+def test_a_statement_that_matches_no_parameter_is_named(results: dict[str, Any]) -> None:
     """A process gives each warning only once, so only the first case shows all its warnings."""
     name = next(iter(ARCHITECTURES))
     unused = [each for each in STATEMENTS[:-1] if each not in expected_statements(name).values()]
     log = results[cases_of(name)[0]]["log"]
-    assert unused and [each for each in STATEMENTS if f"`{each}` governs no parameter" in log] == unused
+    assert unused and [each for each in STATEMENTS if f"`{each}` matches no parameter" in log] == unused

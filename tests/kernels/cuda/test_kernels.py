@@ -81,7 +81,7 @@ def codec_of(written: str) -> Codec:
 @pytest.mark.parametrize("written", ["quadratic", "two_means(64)", "minmax(8, block = 100)"])
 def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Path) -> None:
     """The kernel is changed to store the number of the thread in place of each decoded element."""
-    source, (launch,) = emit_cuda([build_kernel("spread", codec_of(written), ROUTES[2], "f32")])
+    source, (launch,) = emit_cuda([build_kernel("decode", codec_of(written), ROUTES[2], "f32")])
     source = re.sub(r"(value_p0_next\[j\] =) .*;", r"\1 threadIdx.x;", source)
     writers = np.full(launch.groups * (launch.per_block or 0), -1, np.float32)
     kernel = Emulated(compiled(source, tmp_path / "writers.so"), launch)

@@ -99,7 +99,7 @@ def test_predicted_bytes_by_hand() -> None:
 
 def test_a_parameter_without_a_statement_is_an_error() -> None:
     plan = by_hand.manifest(by_hand.body(VECTORS, by_hand.exchange()))
-    with pytest.raises(ModelError, match="governs parameter matrix") as caught:
+    with pytest.raises(ModelError, match="matches parameter matrix") as caught:
         schedule_plan(plan, [Parameter(0, "matrix", (2, 2), "f32")], 1, 0)
     assert caught.value.code == "RX0401"
 

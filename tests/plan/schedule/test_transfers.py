@@ -88,11 +88,11 @@ def test_directed_neighbours() -> None:
 
 
 def test_kernels_that_fused_kernels_replace_are_left_out() -> None:
-    for exchange, kept in ((MEAN, {"combine"}), (CODED, set()), (MIX, set())):
+    for exchange, kept in ((MEAN, {"reduce"}), (CODED, set()), (MIX, set())):
         for schedule in world(by_hand.transfer(exchange, "message", "message"), 3):
             assert {name for piece in schedule.pieces for name in runs(piece)} <= kept
     assert runs(world(by_hand.transfer(MIX, "message", "buffer"), 3)[0].pieces[0]) == ["gather"]
-    assert runs(world(by_hand.transfer(MIX), 3)[0].pieces[0]) == ["contribute", "gather"]
+    assert runs(world(by_hand.transfer(MIX), 3)[0].pieces[0]) == ["encode", "gather"]
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
@@ -115,5 +115,5 @@ def covered(r: Range) -> list[tuple[int, int]]:
 def test_encoded_values_are_added_in_rank_order() -> None:
     made = schedule_transfer(by_hand.transfer(CODED, "message", "message"), MEMBERS, 0, 3, 1, 1 << 20)
     (piece,), (decode,), (encode,) = made.pieces, made.decodes, made.encodes
-    makers = {encode.buffers[0]: 1} | {a.buffer: a.peer for a in piece.phases[1] if a.kind == "receive"}
-    assert [makers[b] for b in decode.buffers] == [0, 1, 2]
+    senders = {encode.buffers[0]: 1} | {a.buffer: a.peer for a in piece.phases[1] if a.kind == "receive"}
+    assert [senders[b] for b in decode.buffers] == [0, 1, 2]

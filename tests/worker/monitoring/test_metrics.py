@@ -55,7 +55,7 @@ def readers(rank: int, workers: int, spec: str) -> None:
     assert (own["iterations"], other["iterations"], own["members"]) == (2 if rank == 0 else 6, 6, workers)
     assert own.get("staleness") == (2 if spec == loops.LATE else 0) or spec == ASYNCHRONOUS
     empty = run.relaxed.metrics()
-    assert empty["iterations"] == 0 and "bytes_share" not in empty
+    assert empty["iterations"] == 0 and "bytes_fraction" not in empty
     run.relaxed.detach()
 
 
@@ -96,14 +96,14 @@ def waited(rank: int, _workers: int) -> Any:
     pause = time.perf_counter() - start
     run.train(1)
     metrics, exposed = run.relaxed.metrics(), run.relaxed.stats()["exposed_seconds"] - before
-    assert metrics["wait_share"] * metrics["seconds"] == pytest.approx(exposed)
+    assert metrics["wait_fraction"] * metrics["seconds"] == pytest.approx(exposed)
     run.relaxed.detach()
     return metrics, pause
 
 
 def test_a_pause_of_a_worker_is_not_counted_as_its_wait(pool: Pool) -> None:
     (early, _), (late, pause) = pool.run(waited, 2)
-    assert 0 < early["wait_share"] <= 1 and (1 - late["wait_share"]) * late["seconds"] >= pause
+    assert 0 < early["wait_fraction"] <= 1 and (1 - late["wait_fraction"]) * late["seconds"] >= pause
 
 
 def compared(rank: int, _workers: int) -> None:
@@ -184,7 +184,7 @@ def sent(rank: int, workers: int, spec: str) -> None:
     assert metrics["bytes_sent"] == pytest.approx(measured, rel=0.02)
     before = written()
     dist.all_reduce(torch.zeros(sum(p.numel() for p in run.model.parameters())))
-    assert metrics["bytes_share"] == pytest.approx(measured / (6 * (written() - before)), rel=0.02)
+    assert metrics["bytes_fraction"] == pytest.approx(measured / (6 * (written() - before)), rel=0.02)
 
 
 @pytest.mark.parametrize("spec", one_in(3, FAMILIES))

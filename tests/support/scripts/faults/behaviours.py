@@ -236,7 +236,7 @@ ACTS = {
 def wander(job, log):
     """Train without synchronization. This worker does `act` when a peer has started its third exchange with it.
 
-    `silent` applies as soon as all workers have attached. In that exchange, the rank `late` finds its peers only after
+    `heartbeat_timeout` applies as soon as all workers have attached. In that exchange, the rank `late` finds its peers only after
     a worker is lost, and a worker that `sends_nothing` behaves as if its first message had failed.
     """
     store = join(job)
@@ -266,8 +266,8 @@ def wander(job, log):
     if job.get("late") == job["rank"]:
         exchange.matchmaker._match_known_peers = match_late
     control.wait_until_all_are_ready(job, relaxed)
-    if "silent" in job:
-        exchange.matchmaker.detector.silent = job["silent"]
+    if "heartbeat_timeout" in job:
+        exchange.matchmaker.detector.heartbeat_timeout = job["heartbeat_timeout"]
 
     def goes_on():
         """With `survivors`, train until each of them has applied three rounds after it has noticed the loss."""
@@ -323,7 +323,7 @@ def elastic(job, log):
 
     model.register_forward_pre_hook(first_forward)
     while relaxed.iterations < job.get("steps", 1e9):
-        aborted = membership.left_out_count
+        aborted = membership.aborted_steps
         if relaxed.iterations == job.get("dies_at"):
             die()
         if job.get("accumulate"):
@@ -334,7 +334,7 @@ def elastic(job, log):
         scheduler.step()
         optimizer.zero_grad(set_to_none=not job.get("keep_gradients"))
         weights = digest(model.parameters())
-        if membership.left_out_count == aborted:
+        if membership.aborted_steps == aborted:
             log("step", iteration=relaxed.iterations, view=view, workers=membership.workers, weights=weights)
         log("scheduler", ahead=scheduler.last_epoch - relaxed.iterations)
         if "every" in job and relaxed.every(job["every"]):

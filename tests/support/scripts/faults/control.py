@@ -73,7 +73,7 @@ def set_timeout(relaxed, seconds):
     """Shorten the `timeout` of attach. Gloo can't change it for single messages, so end these waits as Gloo would."""
     connection = relaxed._worker.connection
     gloo = connection.groups.control._get_backend(torch.device("cpu"))
-    assert gloo.options._timeout.total_seconds() == connection.groups.detector.silent == NEVER
+    assert gloo.options._timeout.total_seconds() == connection.groups.detector.heartbeat_timeout == NEVER
     set_collective_timeout(seconds)
     check = connection.failures.raise_if_failed
 
@@ -110,18 +110,22 @@ def wait_until_all_are_ready(job, relaxed):
 class Limits:
     """Replaces the limits of a membership, which can't be changed."""
 
-    silent: float
+    heartbeat_timeout: float
     timeout: float
 
     def __iter__(self):
-        return iter((self.silent, self.timeout))
+        return iter((self.heartbeat_timeout, self.timeout))
 
 
 def join_run(job, log, min_workers, **options):
     """Return a membership whose limits follow `Run.limit`."""
     patch({"relaxc.elastic.membership.Limits": Limits, "relaxc.elastic.store.CALL_TIMEOUT": NEVER})
     membership = relaxc.membership(
-        job["address"], min_workers=job.get("min_workers", min_workers), silent=NEVER, timeout=NEVER, **options
+        job["address"],
+        min_workers=job.get("min_workers", min_workers),
+        heartbeat_timeout=NEVER,
+        timeout=NEVER,
+        **options,
     )
     threading.Thread(target=_follow_limits, args=(membership, log), daemon=True).start()
     return membership
@@ -131,7 +135,7 @@ def _follow_limits(membership, log):
     applied = None
     while True:
         if (limits := log.told("limits")) != applied:
-            membership.limits.silent = membership.replica._silent = limits["silent"]
+            membership.limits.heartbeat_timeout = membership.replica._heartbeat_timeout = limits["heartbeat_timeout"]
             membership.limits.timeout = membership.watcher._timeout = limits["timeout"]
             membership.watcher.store._call_timeout = limits["store_call"]
             log("limits", **(applied := limits))

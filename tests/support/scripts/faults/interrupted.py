@@ -165,7 +165,7 @@ def member(job, log):
         optimizer.step()
         optimizer.zero_grad()
         place = {"view": membership.view.number, "workers": membership.workers, "rank": membership.rank}
-        log("step", iteration=relaxed.iterations, aborted=membership.left_out_count, **place)
+        log("step", iteration=relaxed.iterations, aborted=membership.aborted_steps, **place)
         if job.get("every") and relaxed.every(job["every"]):
             log("consensus", iteration=relaxed.iterations)
             with relaxed.consensus():

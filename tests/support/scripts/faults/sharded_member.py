@@ -111,7 +111,7 @@ def shard(job, log):
         moments = [state["exp_avg"] for p in model.parameters() if (state := optimizer.state.get(p))]
         log(
             "step", iteration=relaxed.iterations, view=membership.view.number, workers=membership.workers,
-            aborted=membership.left_out_count, rate=scheduler.get_last_lr(), samples=samples,
+            aborted=membership.aborted_steps, rate=scheduler.get_last_lr(), samples=samples,
             weights=digest(model.parameters()), moments=digest(moments),
         )  # fmt: skip
         if relaxed.iterations == job.get("saves_at"):
