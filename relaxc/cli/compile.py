@@ -59,7 +59,7 @@ def compile(
     for warning in guess_warnings(manifest, parameters or (), trace):
         sys.stderr.write(f"warning: {warning}\n")
     for statement in unused_statements(manifest, parameters) if parameters else ():
-        sys.stderr.write(f"warning: `{statement}` matches no parameter of the model\n")
+        sys.stderr.write(f"warning: `{statement}` applies to no parameter of the model\n")
     schedule = plan_summary.example_schedule(manifest, parameters, checked.workers or plan_summary.WORKERS)
     print("\n".join(plan_summary.describe_plan(manifest, schedule, has_model=parameters is not None)))
     if parameters is not None:

@@ -115,7 +115,7 @@ def _print_program(program: CheckedProgram, counts: list[int], model: _Model | N
         for statement in (
             () if library.is_unchanged_spec(program.spec.source) else unused_statements(manifest, model.parameters)
         ):
-            sys.stderr.write(f"warning: `{statement}` matches no parameter of the model\n")
+            sys.stderr.write(f"warning: `{statement}` applies to no parameter of the model\n")
     elif any(names_parts(body.selector) for body in manifest.bodies):
         print(explain_roles(manifest, gpt2_parameters(), "in GPT-2 (--model shows your own model)"), end="")
     print(explain_transport(manifest), end="")

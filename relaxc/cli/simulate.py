@@ -143,7 +143,7 @@ def _selector_warnings(program: CheckedProgram, simulation: Simulation) -> list[
     bodies = program.program.bodies
     used = set(assign([body.selector for body in bodies], simulation.parameters))
     unused = (body for index, body in enumerate(bodies) if index not in used and warns_if_unmatched(body.selector))
-    return [f"`{body.text}` matches no weight of the task" for body in unused]
+    return [f"`{body.text}` applies to no weight of the task" for body in unused]
 
 
 def _optimizer_warnings(program: CheckedProgram, simulation: Simulation) -> list[str]:

@@ -7,6 +7,7 @@ import sys
 from rich.console import Console
 from rich.table import Table
 
+from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.predict.families import Family, family_of
@@ -18,7 +19,7 @@ WIDE = 250
 
 def list_specs() -> int:
     """Print a line for each spec of the library, with its paper and its summary. Return the exit status."""
-    sources = {name: pipeline.read_spec(name) for name in library.specs()}
+    sources = {name: pipeline.read_spec(folder("specs") / f"{name}.relax") for name in library.specs()}
     groups: dict[str, list[str]] = {"Recommended": list(RECOMMENDED), **{family.value: [] for family in Family}}
     for name in sorted(sources.keys() - RECOMMENDED):
         program = pipeline.to_checked(pipeline.to_spec(sources[name], {})).program

@@ -24,10 +24,10 @@ def algorithm(body: str) -> str:
         (algorithm("step()  weight = mean(weight)"), "an algorithm looks like"),
         (algorithm("for i in range(8) { step }"), "an algorithm looks like"),
         (algorithm("grad = sum(grad) / world_size  step"), "built-in names are weight, grad"),
-        (algorithm("grad = allreduce(grad)  step"), "mean, sum and mix exchange values"),
+        (algorithm("grad = allreduce(grad)  step"), "to communicate, use mean, sum or mix"),
         (algorithm("weight -= lr * mean(weight.grad)"), "write grad"),
         (algorithm("step  if t % 8 == 0 { weight = mean(weight) }"), "mod(a, b)"),
-        (algorithm("step  weight = push(weight, ring)"), "also the step of push-sum"),
+        (algorithm("step  weight = push(weight, ring)"), "how to write push-sum"),
     ],
 )
 def test_a_first_attempt_gets_advice(spec: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -49,4 +49,4 @@ def test_a_bare_name_points_to_the_file_of_this_name(tmp_path: Path, monkeypatch
 @pytest.mark.parametrize("spec", ["relax momentum", "relax with one_bit_adam { warmup = 10 }"])
 def test_explain_names_the_missing_guarantees_of_the_algorithm(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["explain", spec]) == 0
-    assert "such a weight diverges" in capsys.readouterr().out
+    assert "such a weight moves, and diverges" in capsys.readouterr().out

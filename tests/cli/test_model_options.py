@@ -172,7 +172,7 @@ def test_explain_shows_the_roles_of_the_graph(
     out, err = capsys.readouterr()
     rows = "embedding 1 100.0 % table output 1 100.0 % table norm 0 0.0 % bias 0 0.0 % tied 1 100.0 % table"
     assert f"from the FX graph: parameters elements {rows}" in " ".join(out.split())
-    assert "`relax gradients for norm` matches no parameter" in err and "for tied` matches no" not in err
+    assert "`relax gradients for norm` applies to no parameter" in err and "for tied` matches no" not in err
 
 
 def test_without_a_sample_explain_takes_the_roles_from_the_classes(
@@ -211,7 +211,7 @@ def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: p
 def test_compile_names_statements_without_parameters(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "s.relax").write_text('relax gradients for "embed" { compress = 8bit }\nrelax gradients\n')
     assert status("compile", "s.relax", *ON[:2], "-o", "plan") == 0
-    expected = 'warning: `relax gradients for "embed" { compress = 8bit }` matches no parameter of the model\n'
+    expected = 'warning: `relax gradients for "embed" { compress = 8bit }` applies to no parameter of the model\n'
     assert capsys.readouterr().err.endswith(expected)
 
 

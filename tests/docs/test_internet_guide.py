@@ -30,7 +30,7 @@ WAIT = """
 wait_for() { for file in "$@"; do until [ -e $file ]; do sleep 0.05; done; done; }
 """
 COPY_KEYS = "KEY1=$(cat output0.1) KEY2=$(cat output0.2) KEY3=$(cat output0.3)"
-WAIT_FOR_STORE = "until (: </dev/tcp/10.44.0.1/29501) 2>/dev/null; do sleep 0.2; done"
+WAIT_FOR_STORE = "until (: </dev/tcp/10.44.0.1/29601) 2>/dev/null; do sleep 0.2; done"
 MISTAKES = """
 wait_for stranger
 check() { name=$1; shift; "$@" >$name 2>&1 || echo "status $?" >>$name; }
@@ -42,7 +42,7 @@ nft 'add table ip firewall
 check with_firewall relaxc doctor --store $STORE
 """
 """Run on machine 3 after the job."""
-OTHER_ADDRESS = "(: </dev/tcp/172.17.0.2/29500) 2>other_address || true"
+OTHER_ADDRESS = "(: </dev/tcp/172.17.0.2/29600) 2>other_address || true"
 """Run on machine 1 after the job."""
 DDP_SCRIPT = """
 import torch, torch.distributed as dist

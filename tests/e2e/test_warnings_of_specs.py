@@ -59,15 +59,20 @@ def test_check_compile_and_the_editor_give_the_same_warning(code: str, spec: str
     assert [each.code for each in diagnose(pipeline.read_spec(spec))] == [code]
 
 
+def test_explain_shows_a_warning_once(capsys) -> None:
+    assert status(["explain", FLIPPED]) == 0
+    assert capsys.readouterr().err.count("[RX0383]") == 1
+
+
 def test_a_plan_without_a_number_of_workers_warns_of_a_large_gamma() -> None:
-    (caution,) = relaxc.compile("relax with choco { compress = topk(1%) }").manifest.cautions
-    assert caution.startswith("[RX0371]")
+    (warning,) = relaxc.compile("relax with choco { compress = topk(1%) }").manifest.warnings
+    assert warning.startswith("[RX0371]")
 
 
 def test_a_file_with_a_name_of_the_library_is_not_ignored_in_silence(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     assert status(["new", "diloco", "--from", "diloco"]) == 2
-    assert "would still mean the library's spec" in capsys.readouterr().err
+    assert "would take precedence" in capsys.readouterr().err
     Path("four_bits.relax").write_text(UNUSED)
     with warned("write ./four_bits.relax"):
         relaxc.compile("four_bits")

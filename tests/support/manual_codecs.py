@@ -108,11 +108,11 @@ def natural() -> Codec:
 def ternary(clip: float = 2.5) -> Codec:
     fields = (Field("top", F32, False), Field("level", WireType("int", 2), True))
     squares = apply("^", apply("/", X, Read("largest")), 2)
-    bound = apply("*", clip, Read("decode"))
+    bound = apply("*", clip, Read("spread"))
     steps = (
         CodecLet("largest", Reduce("max", apply("abs", X))),
-        CodecLet("decode", apply("*", Read("largest"), apply("sqrt", Reduce("mean", squares)))),
-        CodecLet("near0", apply("clamp", X, apply("*", -clip, Read("decode")), bound)),
+        CodecLet("spread", apply("*", Read("largest"), apply("sqrt", Reduce("mean", squares)))),
+        CodecLet("near0", apply("clamp", X, apply("*", -clip, Read("spread")), bound)),
         SendField(0, "top", Reduce("max", apply("abs", Read("near0")))),
         SendField(1, "level", StochasticRound(apply("/", Read("near0"), Read("top")))),
     )
@@ -230,12 +230,12 @@ def everything(block: int = 37) -> Codec:
         Field("sign", WireType("int", 3), True),
     )
     spread = apply("sqrt", Reduce("sum", apply("^", Read("about"), 2)))
-    bent = apply("clamp", apply("/", Read("about"), Read("decode")), -1.5, apply("max", Read("decode"), 0.25))
+    bent = apply("clamp", apply("/", Read("about"), Read("spread")), -1.5, apply("max", Read("spread"), 0.25))
     steps = (
         SendField(0, "centre", Reduce("mean", X)),
         CodecLet("about", apply("-", X, Read("centre"))),
-        CodecLet("decode", spread),
-        SendField(1, "wide", apply(">", Read("decode"), 1)),
+        CodecLet("spread", spread),
+        SendField(1, "wide", apply(">", Read("spread"), 1)),
         CodecLet("room", apply("where", Read("wide"), 96, 100.5)),
         SendField(2, "level", apply("+", apply("floor", apply("*", bent, 31)), 64)),
         SendField(3, "left", apply("min", apply("neg", Read("about")), apply("^", Read("about"), -3))),

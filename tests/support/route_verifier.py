@@ -134,7 +134,7 @@ def _verify_losses(route: Route, feedback: str, kernels: dict[str, Kernel], worl
                 if not isinstance(move, Run) or kernels[move.kernel].decodes:
                     continue
                 kernel = kernels[move.kernel]
-                wanted = feedback == "both" or (feedback == "worker" and kernel.encodes_tensor)
+                wanted = feedback == "both" or (feedback == "worker" and kernel.encodes_local_values)
                 _require(kernel.residual == wanted, f"{route.name}: {kernel.name} keeps what {feedback} does not say")
 
 

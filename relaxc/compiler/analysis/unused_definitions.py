@@ -1,7 +1,7 @@
 """Warn if a file's own algorithm or codec is not the one that runs (RX0110).
 
-A file that runs one of its algorithms may keep others as variants, and the same holds for codecs. But a definition with
-a name of the library is never taken for a variant, since the library's definition may run in its place.
+If a file uses one of its algorithms, its other algorithms count as alternatives and get no warning. The same applies to
+codecs. A definition with the same name as one in the library is no alternative, since the library's may run instead.
 """
 
 from __future__ import annotations
@@ -16,24 +16,30 @@ from relaxc.compiler.syntax.diagnostics import Collector
 
 
 def check_unused_definitions(spec: Spec, codec_uses: Iterable[CodecUse], report: Collector) -> None:
-    """`codec_uses` are the codecs that the spec's statements encode with."""
+    """Warn about the algorithms and codecs that the file defines but doesn't use.
+
+    `codec_uses` are the codecs that the spec's statements encode with.
+    """
     algorithms = {use.definition.name for use in spec.uses if not use.is_from_library}
-    for item in _suspicious(spec.algorithms, algorithms, library.specs()):
+    for item in _definitions_to_report(spec.algorithms, algorithms, library.specs()):
         message = f"the algorithm `{item.name}` is never used"
         report.warn("RX0110", message, name_span(item, "algorithm"), help=f"write `relax with {item.name}`")
-    codecs = {use.name for use in _with_inner_codecs(codec_uses) if use.definition.span.source is spec.source}
-    for item in _suspicious(spec.codecs, codecs, library.codecs()):
-        message = f"the codec `{item.name}` is never used"
+    uses = list(_with_inner_codecs(codec_uses))
+    from_file = {use.name for use in uses if use.definition.span.source is spec.source}
+    from_library = {use.name for use in uses if use.definition.span.source is not spec.source}
+    for item in _definitions_to_report(spec.codecs, from_file - from_library, library.codecs()):
+        message = f"the codec `{item.name}` is " + ("not used everywhere" if item.name in from_file else "never used")
         help_ = f"write `compress = {item.name}`; a width such as `4bit` always means a codec of the library"
         report.warn("RX0110", message, name_span(item, "codec"), help=help_)
 
 
-def _suspicious(
-    definitions: Sequence[tree.Algorithm | tree.Codec], used: Collection[str], of_library: Collection[str]
+def _definitions_to_report(
+    definitions: Sequence[tree.Algorithm | tree.Codec], used: Collection[str], library_names: Collection[str]
 ) -> Sequence[tree.Algorithm | tree.Codec]:
-    """Return the unused definitions that are not just variants."""
-    copies = [item for item in definitions if item.name not in used and item.name in of_library]
-    return copies if copies or used else definitions[:1]
+    """Return the unused definitions with a name from the library, or else the first definition if none is used."""
+    if copies := [item for item in definitions if item.name not in used and item.name in library_names]:
+        return copies
+    return [] if used else definitions[:1]
 
 
 def _with_inner_codecs(uses: Iterable[CodecUse]) -> Iterator[CodecUse]:

@@ -21,7 +21,6 @@ from relaxc.compiler.syntax.diagnostics import Collector
 
 Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
-"""The algorithm of `relax gradients` with a delay and weight prediction."""
 FITTED_WIDTHS = (2, 3, 4)
 """The widths that stand for `fitted` in `relax gradients`. With so few bits, a code of fixed length rounds the
 neighbours of a large element to 0 (see the stress tests in benchmarks/convergence/RESULTS.md)."""

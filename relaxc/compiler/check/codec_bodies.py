@@ -74,7 +74,7 @@ class _CodecChecker:
         for name, variable in self.variables.items():
             if variable.kind != "input" and not variable.is_read:
                 message = f"the {variable.kind} `{name}` is never used"
-                self.report.warn("RX0110", message, variable.span, help="delete it")
+                self.report.warn("RX0110", message, variable.span, help="add the statement that uses it, or delete it")
 
     # --- which statements there are, and their order
 

@@ -291,7 +291,8 @@ class AsyncExchange:
         """Update the status. Returns False when the round has ended.
 
         A broken connection is no verdict, since a healthy worker also closes its connections when it leaves a view. The
-        round stays in flight until the failure detector has found a lost peer, for HEARTBEAT_TIMEOUT at most.
+        round stays in flight until the failure detector has found a lost peer, but at most for
+        HEARTBEAT_TIMEOUT seconds.
         """
         failure = next(filter(None, (self.engine.failure(job) for job in work.jobs)), None)
         if failure is None and all(self.engine.is_done(job) for job in work.jobs):

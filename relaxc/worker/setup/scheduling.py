@@ -59,8 +59,8 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Warn of each statement for a name or a role that matches nothing."""
-    return [f"`{each}` matches no parameter of this model" for each in unused_statements(manifest, parameters)]
+    """Warn of each statement for a name or a role that applies to nothing."""
+    return [f"`{each}` applies to no parameter of this model" for each in unused_statements(manifest, parameters)]
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:

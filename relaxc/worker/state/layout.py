@@ -1,7 +1,7 @@
 """Describes the parameters for which a state was saved, and compares them with the parameters of a running plan.
 
 The tensors of a state are flat, so they fit only parameters with the same *layout*: the same names, shapes, dtypes and
-memory formats, in the same order. The roles are saved too, since they decide which statement matches a parameter.
+memory formats, in the same order. The roles are saved too, since they decide which statement applies to a parameter.
 """
 
 from __future__ import annotations

@@ -289,5 +289,5 @@ def test_a_spec_of_the_library_may_have_a_statement_for_a_missing_role(pool: Poo
 def test_a_statement_for_a_name_or_a_role_that_no_parameter_has(pool: Pool) -> None:
     by_shape, by_role_and_shape, by_name, by_role = pool.run(without_biases, 2)[0]
     assert by_shape == by_role_and_shape == []
-    assert by_name == ['`relax gradients for "head"` matches no parameter of this model']
-    assert by_role == ["`relax gradients for bias` matches no parameter of this model"]
+    assert by_name == ['`relax gradients for "head"` applies to no parameter of this model']
+    assert by_role == ["`relax gradients for bias` applies to no parameter of this model"]

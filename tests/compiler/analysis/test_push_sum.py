@@ -129,6 +129,9 @@ def test_a_mix_over_an_unbalanced_graph_is_an_error(tmp_path: Path) -> None:
 PUSHES = {
     "step weight = mix(weight, G)": ["RX0364"],
     "step m = mix(m, G) weight = mix(weight, G)": ["RX0364"],
+    "step m = mix(m, ring) weight = mix(weight * m, G) / m": ["RX0364"],
+    "step m = mix(m, G) weight = mix(weight, G) * m ^ 2": ["RX0364"],
+    "step weight = mix(weight, G) - lr * grad / mix(optimizer.second_moment, G)": ["RX0364"],
     "step m = mix(m, G) weight = mix(weight * m, G) / m": [],
     "step let share = mix(m, G) m = share weight = mix(weight * m, G) * (1 / share)": [],
     "step m = mix(m, G) let s = m ^ -1 weight = mix(weight, G) * s": [],

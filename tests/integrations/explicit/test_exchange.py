@@ -344,7 +344,7 @@ def test_all_ranks_must_load_the_same_step(pool: Pool) -> None:
 def unused_statement(rank: int, _workers: int) -> None:
     with logged() as lines:
         relaxc.Exchange("relax gradients for embedding\nrelax gradients", torch.ones(4, 4)).state_dict()
-    assert rank or any("for embedding` matches no parameter" in line for line in lines), lines
+    assert rank or any("for embedding` applies to no parameter" in line for line in lines), lines
 
 
 def test_a_statement_that_matches_no_tensor_gets_a_warning(pool: Pool) -> None:

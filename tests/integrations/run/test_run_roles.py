@@ -64,4 +64,4 @@ def test_a_statement_that_matches_no_parameter_is_named(results: dict[str, Any])
     name = next(iter(ARCHITECTURES))
     unused = [each for each in STATEMENTS[:-1] if each not in expected_statements(name).values()]
     log = results[cases_of(name)[0]]["log"]
-    assert unused and [each for each in STATEMENTS if f"`{each}` matches no parameter" in log] == unused
+    assert unused and [each for each in STATEMENTS if f"`{each}` applies to no parameter" in log] == unused

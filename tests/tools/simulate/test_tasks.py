@@ -248,4 +248,4 @@ def test_invalid_task_names() -> None:
 def test_a_role_that_no_weight_has_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     spec = "relax gradients for embedding\nrelax gradients"
     assert main.status(["simulate", spec, "--task", "quadratic", "--workers", "2", "--iterations", "2"]) == 0
-    assert "`relax gradients for embedding` matches no weight of the task" in capsys.readouterr().err
+    assert "`relax gradients for embedding` applies to no weight of the task" in capsys.readouterr().err
