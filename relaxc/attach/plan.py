@@ -40,18 +40,15 @@ class Plan:
     folder: Path | None = None
 
     def __post_init__(self) -> None:
-        self._patch_checkpointing()
-
-    def _patch_checkpointing(self) -> None:
-        """Prepare the process for checkpoints, which a script may save and load before it attaches the plan."""
-        note_loads()
+        """Patch torch.distributed.checkpoint now, since a script may use it before it attaches the plan."""
         if self.manifest.has_local_gradients or not self.manifest.keeps_replicas_equal:
             patch_to_save_first_replica()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Prepare this process too, since a spawned worker may only get a pickle of the plan."""
+        """Patch this process as `relaxc.compile` does, since a spawned worker may only get a pickle of the plan."""
         vars(self).update(state)
-        self._patch_checkpointing()
+        note_loads()
+        self.__post_init__()
 
     def attach(
         self,

@@ -86,7 +86,7 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
     names["relaxed"] = relaxc.compile("four_bits").attach(model, optimizer)
     with chdir(folder), patch.object(dist, "init_process_group"), patch.object(dist, "destroy_process_group"):
         for fragment in fragments:
-            if re.search(r"(?<!model)\.attach\(|relaxc\.DistributedDataParallel\(", fragment):
+            if re.search(r"(?<!model)\.attach\(|relaxc(\.| import )DistributedDataParallel", fragment):
                 names["relaxed"].detach()
             exec(compile(fragment, "<docs>", "exec"), names)
     names["relaxed"].detach()

@@ -461,6 +461,7 @@ CASES = {
     "flat_until_switch": lambda: until_switch(make(None, width=512)),
     "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
     "pipeline": pipeline,
+    "with_own_all_reduce": with_own_all_reduce,
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
