@@ -180,10 +180,12 @@ class Check:
         (self.scratch / "text.txt").write_text(text_of_checkout(self.workload.characters), encoding="utf-8")
         arguments = ("benchmarks.gpu.check.workload", self.workload.model, self.scratch / "model")
         try:
-            return last_line(self._run_module("model", log, *arguments))
+            output = self._run_module("model", log, *arguments)
         except PartFailed as error:
             remedy = "If this host can't reach the Hugging Face Hub, pass a local folder to --model"
             raise PartFailed(f"loading {self.workload.model} {error}. {remedy}") from error
+        # The result is not always the last line, since some libraries print warnings at exit.
+        return next(line for line in output.splitlines() if line.endswith(" parameters"))
 
     def _meet(self, name: str) -> None:
         def meet(_log: Path) -> str:
