@@ -418,12 +418,10 @@ def with_distributed_checkpoint(_rank: int, _workers: int, family: str, folder: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "event"), [("delayed", "resumes"), ("streaming", "starts anew")])
-def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(
-    pool: Pool, tmp_path: Path, family: str, event: str
-) -> None:
-    """The ranks share the writing of the model, so with local steps the saved weights fit no rank's entry."""
-    assert f"step 9: the plan {event}" in pool.run(with_distributed_checkpoint, 2, family, tmp_path)[0]
+@pytest.mark.parametrize("family", ["delayed", "streaming"])
+def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(pool: Pool, tmp_path: Path, family: str) -> None:
+    """With local steps, the weights and the entry both come from the first replica, so they fit each other."""
+    assert "step 9: the plan resumes" in pool.run(with_distributed_checkpoint, 2, family, tmp_path)[0]
 
 
 def with_zero(_rank: int, _workers: int) -> str:

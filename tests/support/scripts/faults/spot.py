@@ -10,6 +10,7 @@ from signal import SIGKILL, SIGTERM
 
 import torch
 
+from benchmarks.fault_tolerance.chaos.cluster import PORT
 from benchmarks.fault_tolerance.chaos.worker import enter_host
 from benchmarks.fault_tolerance.spot.cluster import SCRIPT, spot_cluster
 from benchmarks.support.traffic import traffic_of
@@ -221,7 +222,7 @@ def plain_checkpoint(folder, shards):
 
 def resuming_store(cluster):
     enter_host(cluster.hosts.namespaces[cluster.store_host], cluster.folder / "store.log")
-    sys.argv = ["relaxc", "store", "--bind", "0.0.0.0", "--resume"]
+    sys.argv = ["relaxc", "store", "--bind", "0.0.0.0", "--port", str(PORT), "--resume"]
     runpy.run_module("relaxc", run_name="__main__")
 
 
