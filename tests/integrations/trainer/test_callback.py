@@ -111,10 +111,13 @@ def with_faults(
     trainer = trainer_for(case, folder / str(rank))
 
     def fail(*_: object) -> None:
-        if rank == 1 and trainer.state.global_step == FAILS_AT:
+        if rank == 1 and trainer.state.global_step >= FAILS_AT:
             raise Preempted
 
     def wait_for_hosts(step: int) -> None:
+        if step == RETURNS_AT - 2 and rank == 0:  # With an asynchronous spec, host 1 may not have failed yet.
+            membership = run_of(trainer)._membership
+            until(lambda: len(membership.view.members) == 1 or membership.change_requested)
         if step in (1, RETURNS_AT) and rank == 0:
             (folder / f"may join after {step}").touch()
             until(lambda: run_of(trainer)._membership.change_requested)
