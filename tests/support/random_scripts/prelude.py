@@ -140,6 +140,13 @@ def reload_distributed(model, optimizer):
     optimizer.load_state_dict(state["optimizer"])
 
 
+def keep_hooks(model):
+    """Reconnect the script's hook after a conversion. Plain FSDP2 loses it, but relaxc keeps it with its own."""
+    bias = getattr(model, "module", model).head.bias
+    if bias._post_accumulate_grad_hooks:
+        bias._post_accumulate_grad_hooks = bias._post_accumulate_grad_hooks
+
+
 def replace_parameters(model):
     """Replace each parameter by a new object, as `from_pretrained` does after `fully_shard`."""
     for module in model.modules():
