@@ -185,7 +185,7 @@ class Check:
             remedy = "If this host can't reach the Hugging Face Hub, pass a local folder to --model"
             raise PartFailed(f"loading {self.workload.model} {error}. {remedy}") from error
         # The result is not always the last line, since some libraries print warnings at exit.
-        return next(line for line in output.splitlines() if line.endswith(" parameters"))
+        return next((line for line in output.splitlines() if line.endswith(" parameters")), last_line(output))
 
     def _meet(self, name: str) -> None:
         def meet(_log: Path) -> str:

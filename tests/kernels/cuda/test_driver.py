@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes.util
+import ctypes
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -137,8 +138,10 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 # --- drivers
 
 
-@pytest.mark.skipif(ctypes.util.find_library("cuda") is not None, reason="this machine has a driver")
 def test_without_a_driver() -> None:
+    with suppress(OSError):
+        ctypes.CDLL("libcuda.so.1")  # `find_library` would miss a driver in LD_LIBRARY_PATH.
+        pytest.skip("this machine has a driver")
     plan = compiled(Targets())
     error = refused(lambda: devices.device_library(plan.folder, plan.manifest, ["f32"], CUDA0))
     assert error.code == "RX0535"

@@ -35,7 +35,7 @@ class Editor:
         self.messages: list[str] = []
         self.client.feature(types.TEXT_DOCUMENT_PUBLISH_DIAGNOSTICS)(lambda params: self.published.put_nowait(params))  # noqa: PLW0108
         self.client.feature(types.WINDOW_SHOW_MESSAGE)(lambda params: self.messages.append(params.message))
-        self.wait(self.client.start_io(str(Path(sys.executable).with_name("relaxc")), "lsp"))
+        self.wait(self.client.start_io(sys.executable, "-m", "relaxc", "lsp"))
         started = self.wait(self.client.initialize_async(types.InitializeParams(types.ClientCapabilities())))
         self.capabilities = started.capabilities
         self.notify("initialized", types.InitializedParams())
