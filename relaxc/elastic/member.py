@@ -49,6 +49,13 @@ class ViewMonitor(FailureMonitor):
         elif time.monotonic() - self._change_seen > GRACE:
             self.on_failure(-1, -1, -1, "the view has ended")
 
+    def on_barrier_wait(self) -> None:
+        """Abort the step if a member only waits for the end of the run, since that member reaches no more barriers."""
+        super().on_barrier_wait()
+        tally = self._membership.watcher.tally
+        if tally.done and tally.view == self._membership.current.view:
+            self.on_failure(-1, -1, -1, "a member has detached")
+
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
         self.abort_step(first_line(error))
         message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
