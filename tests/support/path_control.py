@@ -39,8 +39,11 @@ class AsyncBlock:
         if self.in_flight is None:
             return False
         work = self.in_flight.work
-        status = self._arrivals.status(work, t, self._is_sent(work))
-        overdue = most is not None and t - work.since >= most
+        is_sent = self._is_sent(work)
+        status = self._arrivals.status(work, t, is_sent)
+        # A real worker would block until a slower peer has sent. Here, as in the interpreter, all workers are in the
+        # same iteration, so the exchange stays in flight until then.
+        overdue = is_sent and most is not None and t - work.since >= most
         if status == APPLY or (overdue and status != DROP):
             self.applying = self.in_flight
         if status in (APPLY, DROP) or overdue:

@@ -10,6 +10,9 @@ does one of three things:
 - It does nothing and trains on.
 
 A result is also applied in an iteration that does not run the surrounding block.
+
+At the limit of `async(max = n)`, a real worker blocks until its peers have sent. The interpreter's workers are all in
+the same iteration, so an exchange that a peer hasn't started yet stays in flight beyond the limit.
 """
 
 from __future__ import annotations

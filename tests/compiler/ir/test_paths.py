@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from cases import pairs
 from operands import store_to
-from path_agreement import check_agreement
+from path_agreement import Script, check_agreement, compare_paths
 from path_runner import PathRunner
 from unchecked_programs import lower
 
@@ -239,6 +239,14 @@ def test_further_algorithms(name: str, workers: int, dtype: str) -> None:
 def test_a_kernel_stores_only_the_last_of_the_weights_around_a_delayed_block() -> None:
     twice = "weight *= 0.5 step weight += 1 after 1 { weight *= 3 }"
     check_agreement(program(algorithm(twice, "")), 2, 3)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_bounded_staleness_with_a_peer_that_is_a_round_behind(seed: int) -> None:
+    """In this directed topology, a worker may reach its staleness limit before its sender has started the round."""
+    text = "step  weight += delay(mix(weight, one_peer_exponential) - weight, async(max = 2))"
+    parameters = [Parameter(0, "p", (3,), "f32")]
+    compare_paths(program(algorithm(text)), parameters, 3, 0, 40, lambda: Script(seed, drops=False))
 
 
 def test_a_path_lists_its_captured_cpu_scalars() -> None:
