@@ -64,9 +64,10 @@ def highlight() -> str:
     """Return the README's sentence on the largest runs. Its links are relative to the README."""
     row, gossiping = _largest(), max(row["workers"] for row in PAIRINGS.rows())
     return (
-        f"The [largest tested runs](docs/how-to/multi-host.md#many-workers) have {row['hosts']} emulated hosts with "
-        f"{row['per_host']} ranks each ([results](benchmarks/scale/large_run.jsonl)), "
-        f"and {gossiping} workers that gossip asynchronously ([results](benchmarks/scale/pairings.jsonl))."
+        "The [largest runs](docs/how-to/multi-host.md#many-workers) test the connections, with a tiny model: "
+        f"{row['hosts']} emulated hosts with {row['per_host']} ranks each "
+        f"([results](benchmarks/scale/large_run.jsonl)), and {gossiping} workers in asynchronous gossip "
+        "([results](benchmarks/scale/pairings.jsonl))."
     )
 
 
