@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 from huggingface_hub import snapshot_download
 
 import relaxc
-from benchmarks.end_to_end.fine_tuning.study import Setting
+from benchmarks.end_to_end.fine_tuning.study import NAMED_SPECS, Setting
 from benchmarks.end_to_end.fine_tuning.training import fine_tune
 from benchmarks.support.data import DICTIONARY, read
 from benchmarks.support.results import Row
@@ -21,7 +21,8 @@ def dictionary_text(characters: int) -> str:
 
 def compile_plans() -> None:
     """Put the runtime and the kernels into the cache, so that no timed run waits for the compiler."""
-    relaxc.compile("late_updates")
+    for spec in NAMED_SPECS.values():
+        relaxc.compile(spec)
     build_default_plans()
 
 

@@ -2,9 +2,16 @@
 
 from typing import NamedTuple
 
+from benchmarks.convergence import specs
+
 MODEL = "distilbert/distilgpt2"
 HOSTS = 2
-DEFAULT, LATE_UPDATES = WITH_RELAXC = ("relaxc run", "relaxc run --spec late_updates")
+DEFAULT, LATE_UPDATES, RING = WITH_RELAXC = (
+    "relaxc run",
+    "relaxc run --spec late_updates",
+    "relaxc run --spec ring.relax",
+)
+NAMED_SPECS = {LATE_UPDATES: "late_updates", RING: specs.RING}
 POWERSGD, ALONE, FP16_HOOK = "DDP with the PowerSGD hook", "one host alone", "DDP with the fp16 hook"
 DDP = "DDP"
 

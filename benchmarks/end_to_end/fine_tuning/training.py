@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.end_to_end.fine_tuning.study import ALONE, FP16_HOOK, HOSTS, POWERSGD, WITH_RELAXC, Setting
+from benchmarks.end_to_end.fine_tuning.study import ALONE, FP16_HOOK, HOSTS, NAMED_SPECS, POWERSGD, WITH_RELAXC, Setting
 from benchmarks.support.results import Row
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
@@ -55,8 +55,9 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path, evaluate_ev
     """
     workers, summary = 1 if method == ALONE else HOSTS, text.with_name("summary.json")
     has_relaxc = method in WITH_RELAXC
+    spec = [f"--spec={NAMED_SPECS[method]}"] if method in NAMED_SPECS else []
     command = [
-        *([sys.executable, "-m", *method.split(), f"--report={summary}", "--"] if has_relaxc else []),
+        *([sys.executable, "-m", "relaxc", "run", *spec, f"--report={summary}", "--"] if has_relaxc else []),
         sys.executable, str(EXAMPLE), model, str(text), f"--output={text.with_name('trained')}",
         f"--steps={setting.most_steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
         f"--held-out={setting.held_out}", f"--target-loss={setting.target}",
