@@ -30,6 +30,7 @@ class ViewMonitor(FailureMonitor):
         super().__init__(groups)
         self._membership = membership
         self._change_seen = 0.0
+        self._has_detached_member = False
 
     def start(self) -> None:
         """Start no thread, since the membership's watcher writes and reads the verdicts."""
@@ -50,11 +51,13 @@ class ViewMonitor(FailureMonitor):
             self.on_failure(-1, -1, -1, "the view has ended")
 
     def on_barrier_wait(self) -> None:
-        """Abort the step if a member only waits for the end of the run, since that member reaches no more barriers."""
+        """Abort the step if a member has detached, since that member will never reach the barrier."""
         super().on_barrier_wait()
-        tally = self._membership.watcher.tally
-        if tally.done and tally.view == self._membership.current.view:
+        if self._has_detached_member:
             self.on_failure(-1, -1, -1, "a member has detached")
+        # Only the next call aborts, after the barrier was checked again: the member may have passed it just now.
+        tally = self._membership.watcher.tally
+        self._has_detached_member = bool(tally.done) and tally.view == self._membership.current.view
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
         self.abort_step(first_line(error))

@@ -1,19 +1,22 @@
-"""A worker joins an elastic run at the moment in which the members finish."""
+"""The end of an elastic run with an asynchronous spec, whose workers meet at barriers in detach()."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 from families import Training, join
 from pool import Pool
 from ports import free_port
 from waiting import until
 
+from relaxc.worker.asynchronous.barrier import Barrier
+
 STEPS = 4
 
 
 def join_at_the_end(rank: int, _workers: int, folder: Path, port: int) -> int:
-    """Worker 0 detaches, and then hands its state to worker 1, which is a step behind, and to the new worker 2."""
+    """Train, and return the iteration count. Worker 2 joins while worker 0 detaches and worker 1 is a step behind."""
     if rank == 2:
         until((folder / "may join").exists)
     membership = join(rank, 2, port)
@@ -31,3 +34,24 @@ def join_at_the_end(rank: int, _workers: int, folder: Path, port: int) -> int:
 
 def test_a_worker_that_joins_after_the_last_step_does_not_wait_for_the_members(pool: Pool, tmp_path: Path) -> None:
     assert min(pool.run(join_at_the_end, 3, tmp_path, free_port())) == STEPS
+
+
+def detach_slowly(rank: int, workers: int, port: int) -> bool:
+    """Return whether detach() has aborted. Worker 1 stalls in the last barrier until worker 0 has passed it."""
+    membership = join(rank, workers, port)
+    training = Training("asynchronous", membership)
+    worker, arrived = training.relaxed._worker, Barrier._arrived
+
+    def arrived_before_a_stall(barrier: Barrier, number: int) -> set[int]:
+        if rank == 0 or barrier.reached != 2 or number != 2:
+            return arrived(barrier, number)
+        until(lambda: membership.watcher.tally.done)
+        return {1}
+
+    with patch.object(Barrier, "_arrived", arrived_before_a_stall):
+        training.relaxed.detach()
+    return worker.is_step_aborted
+
+
+def test_a_member_that_has_passed_the_last_barrier_aborts_nothing(pool: Pool) -> None:
+    assert pool.run(detach_slowly, 2, free_port()) == [False, False]
