@@ -125,7 +125,7 @@ def is_dummy_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def has_stepped(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether the optimizer has the state of earlier steps. A `step` of 1 may only count a dummy step."""
+    """Whether the optimizer has the state of earlier steps. A `step` of 1 doesn't count, as it may be a dummy step."""
     states = (state for state in optimizer.state.values() if isinstance(state, Mapping) and state)
     return any("step" not in state or (torch.as_tensor(state["step"]) > 1).any() for state in states)
 

@@ -1,7 +1,7 @@
 """Warn if a file's own algorithm or codec is not the one that runs (RX0110).
 
 If a file uses one of its algorithms, its other algorithms count as alternatives and get no warning. The same applies to
-codecs. A definition with the same name as one in the library is no alternative, since the library's may run instead.
+codecs. An unused definition with a name from the library always gets one, since the library's may run in its place.
 """
 
 from __future__ import annotations

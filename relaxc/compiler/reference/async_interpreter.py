@@ -11,8 +11,8 @@ does one of three things:
 
 A result is also applied in an iteration that does not run the surrounding block.
 
-At the limit of `async(max = n)`, a real worker blocks until its peers have sent. The interpreter's workers are all in
-the same iteration, so an exchange that a peer hasn't started yet stays in flight beyond the limit.
+With `async(max = n)`, a real worker blocks after n iterations until its peers have sent their messages. The
+interpreter's workers are all in the same iteration, so an exchange that a peer hasn't started stays in flight longer.
 """
 
 from __future__ import annotations

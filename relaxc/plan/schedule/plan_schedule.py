@@ -200,7 +200,7 @@ def match_bodies(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[i
 
 
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Return the user's statements for a name or a role that match none of the parameters."""
+    """Return the user's statements whose name or role selector matches no parameter."""
     if manifest.is_from_library:
         return []
     used = set(assign([body.selector for body in manifest.bodies], parameters))

@@ -59,7 +59,7 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Warn of each statement for a name or a role that applies to nothing."""
+    """Return a warning for each statement whose name or role selector matches no parameter."""
     return [f"`{each}` applies to no parameter of this model" for each in unused_statements(manifest, parameters)]
 
 
