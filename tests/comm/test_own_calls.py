@@ -66,7 +66,9 @@ def test_a_search_for_a_deadlock_reads_the_positions_of_only_a_few_workers() -> 
 
 
 def count_for_a_destroyed_group(_rank: int, _workers: int) -> int | None:
-    dist.destroy_process_group(group := dist.new_group())
+    group = dist.new_group()
+    dist.barrier()  # The other worker may still be connecting to this one.
+    dist.destroy_process_group(group)
     return count_from_other_thread(group)
 
 
