@@ -64,9 +64,9 @@ def highlight() -> str:
     """Return the README's sentence on the largest runs. Its links are relative to the README."""
     row, gossiping = _largest(), max(row["workers"] for row in PAIRINGS.rows())
     return (
-        "The [largest runs](docs/how-to/multi-host.md#many-workers) only test the connections, and train a tiny model: "
-        f"{row['hosts']} emulated hosts with {row['per_host']} ranks each "
-        f"([results](benchmarks/scale/large_run.jsonl)), and {gossiping} workers in asynchronous gossip "
+        "The [largest runs](docs/how-to/multi-host.md#many-workers) use tiny models. "
+        f"One tests the connections of {row['hosts']} emulated hosts with {row['per_host']} ranks each "
+        f"([results](benchmarks/scale/large_run.jsonl)), and in another, {gossiping} workers gossip asynchronously "
         "([results](benchmarks/scale/pairings.jsonl))."
     )
 
