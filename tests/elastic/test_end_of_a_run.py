@@ -37,21 +37,21 @@ def test_a_worker_that_joins_after_the_last_step_does_not_wait_for_the_members(p
 
 
 def detach_slowly(rank: int, workers: int, port: int) -> bool:
-    """Return whether detach() has aborted. Worker 1 stalls in the last barrier until worker 0 has passed it."""
+    """Return whether detach() was aborted. Worker 1 stalls in the last barrier until worker 0 has left the barrier."""
     membership = join(rank, workers, port)
     training = Training("asynchronous", membership)
     worker, arrived = training.relaxed._worker, Barrier._arrived
 
-    def arrived_before_a_stall(barrier: Barrier, number: int) -> set[int]:
+    def stall_in_last_barrier(barrier: Barrier, number: int) -> set[int]:
         if rank == 0 or barrier.reached != 2 or number != 2:
             return arrived(barrier, number)
         until(lambda: membership.watcher.tally.done)
         return {1}
 
-    with patch.object(Barrier, "_arrived", arrived_before_a_stall):
+    with patch.object(Barrier, "_arrived", stall_in_last_barrier):
         training.relaxed.detach()
     return worker.is_step_aborted
 
 
-def test_a_member_that_has_passed_the_last_barrier_aborts_nothing(pool: Pool) -> None:
+def test_leaving_the_last_barrier_does_not_abort_a_step(pool: Pool) -> None:
     assert pool.run(detach_slowly, 2, free_port()) == [False, False]

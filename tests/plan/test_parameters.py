@@ -28,7 +28,7 @@ def test_matches_also_after_a_round_trip_through_json(selector: object, expected
     assert matches(json.loads(json.dumps(selector)), WEIGHT) is expected
 
 
-def test_the_first_matching_selector_matches() -> None:
+def test_the_first_matching_selector_wins() -> None:
     other = Parameter(1, "head.weight", (8, 8), "f32")
     assert assign([("<", "ndim", 2), ("name", "*weight")], [WEIGHT, other]) == [0, 1]
     assert assign([("<", "ndim", 2)], [WEIGHT, other]) == [0, None]

@@ -41,7 +41,7 @@ SPECS = {
 relax with average""",
 }
 HEARTBEAT_TIMEOUT = 3
-"""A short value for `heartbeat_timeout`, in seconds. A thread without the GIL answers, so a slow worker is not silent."""
+"""A short value for `heartbeat_timeout`, in seconds. Heartbeats don't need the GIL, so a slow worker doesn't time out."""
 
 
 class Run:

@@ -42,7 +42,7 @@ class AsyncBlock:
         is_sent = self._is_sent(work)
         status = self._arrivals.status(work, t, is_sent)
         # A real worker would block until a slower peer has sent. Here, as in the interpreter, all workers are in the
-        # same iteration, so the exchange stays in flight until then.
+        # same iteration, so the exchange stays in flight until the peer has sent.
         overdue = is_sent and most is not None and t - work.since >= most
         if status == APPLY or (overdue and status != DROP):
             self.applying = self.in_flight

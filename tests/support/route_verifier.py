@@ -182,7 +182,7 @@ def _sent(worker: _Worker, message: Message, sender: int, peer: int) -> Symbolic
     """Return the message to send. Check that a worker resends only its own values, and only to a peer that asked."""
     if message.kind != "values":
         return worker.held[sender, message]
-    _require(sender == worker.rank and message.stage == peer, "resent values have the wrong sender or receiver")
+    _require(sender == worker.rank and message.stage == peer, "retransmitted values have the wrong sender or receiver")
     _require(
         (peer, Message(worker.rank, message.chunk, "check")) in worker.held, "values are sent that nobody asked for"
     )

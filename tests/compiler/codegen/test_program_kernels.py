@@ -134,7 +134,7 @@ def test_states_can_have_names_that_are_keywords_of_cpp():
     assert "double_p0" in source and " n_p1" in source
 
 
-def test_the_largest_cpu_scalars_are_arguments():
+def test_maximal_scalar_subexpressions_are_arguments():
     rate = apply("*", Read("lr"), apply("+", Read("rate.now"), 1))
     stores = (
         store_to("grad", apply("*", rate, G)),

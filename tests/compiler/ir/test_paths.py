@@ -243,7 +243,7 @@ def test_a_kernel_stores_only_the_last_of_the_weights_around_a_delayed_block() -
 
 @pytest.mark.parametrize("seed", range(4))
 def test_bounded_staleness_with_a_peer_that_is_a_round_behind(seed: int) -> None:
-    """In this directed topology, a worker may reach its staleness limit before its sender has started the round."""
+    """In a directed topology, a worker may reach its staleness limit before its in-neighbour starts the round."""
     text = "step  weight += delay(mix(weight, one_peer_exponential) - weight, async(max = 2))"
     parameters = [Parameter(0, "p", (3,), "f32")]
     compare_paths(program(algorithm(text)), parameters, 3, 0, 40, lambda: Script(seed, drops=False))

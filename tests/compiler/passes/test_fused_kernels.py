@@ -181,7 +181,7 @@ def test_start_and_apply_in_one_iteration_are_two_kernels() -> None:
     assert (str(start.stores[0].target), apply.delayed_operands) == ("saved.0", operands("saved.0"))
 
 
-def test_the_largest_cpu_scalar_gets_one_name() -> None:
+def test_a_maximal_scalar_subexpression_gets_one_name() -> None:
     made = algorithm("m = 0.5 * m + grad  weight -= lr / (1 - 0.5 ^ (t + 1)) * m", "state m = 0")
     (update,) = computed(made)
     assert update.stores[-1] == store_to("weight", minus(WEIGHT, times(Read("number.0"), Read("m@1"))))

@@ -84,7 +84,8 @@ def train(trainer: Any, port: int, spec: str, checkpoint: Path | None = None, **
     """Train as a host of the run, and return the steps that Trainer has counted."""
     steps: list[int] = []
     on_event(trainer, "on_step_end", steps.append)
-    # A host may block until another one joins, and no host joins while a member has stood still for `heartbeat_timeout` seconds.
+    # `heartbeat_timeout` is long, since a host may block until another one joins, and no host can join while a member
+    # counts as unresponsive.
     trainer.add_callback(
         relaxc.ElasticCallback(trainer, f"127.0.0.1:{port}", loops.plan(spec), heartbeat_timeout=HANG, **options)
     )

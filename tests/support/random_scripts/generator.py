@@ -25,7 +25,7 @@ HABITS = (
     Row(CALL, "resharded(model).LAYER.requires_grad_(False)"),
     Row(CALL, "resharded(model).requires_grad_(True)"),
     Row(CALL, f"resharded(model).requires_grad_(True); {NEW_OPTIMIZER}"),
-    Row(CALL, "keep_hooks(model.cpu().to(device))"),
+    Row(CALL, "reregister_hooks(model.cpu().to(device))"),
     Row(SETUP, "net.LAYER.requires_grad_(False)"),
     Row(PASSES, "backward(model)\nbackward(model)"),
     Row(PASSES, "backward(model)\nnn.utils.clip_grad_norm_(resharded(model).parameters(), 0.5)"),
@@ -39,7 +39,7 @@ HABITS_OF_DDP = (
 HABITS_OF_FSDP = (
     Row(CALL, f"reload(model, assign=True); {NEW_OPTIMIZER}"),
     Row(CALL, "reload(model, lambda net: net.to_empty(device=device)); optimizer.zero_grad()"),
-    Row(CALL, "keep_hooks(model.double().float())"),
+    Row(CALL, "reregister_hooks(model.double().float())"),
     Row(CALL, "resharded(model).head.bias.register_post_accumulate_grad_hook(lambda p: clamp(p.grad))", TORCH),
     Row(SETUP, "replace_parameters(model)"),
     Row(PASSES, "(loss(model) + loss(model)).backward()"),

@@ -140,10 +140,11 @@ def reload_distributed(model, optimizer):
     optimizer.load_state_dict(state["optimizer"])
 
 
-def keep_hooks(model):
-    """Reconnect the script's hook after a conversion. Plain FSDP2 loses it, but relaxc keeps it with its own."""
+def reregister_hooks(model):
+    """Register the script's hook again after a conversion. Plain FSDP2 drops the hook, but relaxc restores it."""
     bias = getattr(model, "module", model).head.bias
     if bias._post_accumulate_grad_hooks:
+        # The setter registers the hooks with autograd.
         bias._post_accumulate_grad_hooks = bias._post_accumulate_grad_hooks
 
 

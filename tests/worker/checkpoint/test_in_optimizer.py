@@ -420,7 +420,7 @@ def with_distributed_checkpoint(_rank: int, _workers: int, family: str, folder: 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["delayed", "streaming"])
 def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(pool: Pool, tmp_path: Path, family: str) -> None:
-    """With local steps, the weights and the entry both come from the first replica, so they fit each other."""
+    """With local steps, the weights and relaxc's state both come from the first replica, so they are consistent."""
     assert "step 9: the plan resumes" in pool.run(with_distributed_checkpoint, 2, family, tmp_path)[0]
 
 
