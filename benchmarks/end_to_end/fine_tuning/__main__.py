@@ -1,7 +1,7 @@
 """Fine-tunes distilgpt2 with seven methods, one after the other, and writes the results into the documents.
 
-The study takes three to five hours on a quiet machine with two cores. It needs root or user namespaces, the extra
-`transformers`, and Debian's package dict-gcide. It downloads the model.
+The study takes three to five hours on a quiet machine with two cores. It needs root or user namespaces,
+transformers[torch], matplotlib, and Debian's package dict-gcide. It downloads the model.
 """
 
 import argparse

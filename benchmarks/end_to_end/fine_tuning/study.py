@@ -24,6 +24,7 @@ class Setting(NamedTuple):
     evaluate_from: int
     """The first step after which the loss is evaluated. No method has reached the target at this step."""
     most_steps: int
+    """The step limit, at which a run ends even if it has missed the target."""
     held_out: int
     """The sequences of the evaluation."""
     model: str = MODEL
