@@ -61,13 +61,12 @@ def largest_run() -> str:
 
 
 def highlight() -> str:
-    """Return the README's sentence on the largest runs. Its links are relative to the README."""
-    row, gossiping = _largest(), max(row["workers"] for row in PAIRINGS.rows())
+    """Return the README's sentence on the largest run. Its links are relative to the README."""
+    row = _largest()
     return (
-        "The [largest runs](docs/how-to/multi-host.md#many-workers) use tiny models. "
-        f"One tests the connections of {row['hosts']} emulated hosts with {row['per_host']} ranks each "
-        f"([results](benchmarks/scale/large_run.jsonl)), and in another, {gossiping} workers gossip asynchronously "
-        "([results](benchmarks/scale/pairings.jsonl))."
+        "The [largest run](docs/how-to/multi-host.md#many-workers) trains a tiny model to test the connections of "
+        f"{row['hosts']} emulated hosts with {row['per_host']} ranks each "
+        "([results](benchmarks/scale/large_run.jsonl))."
     )
 
 
