@@ -16,7 +16,7 @@ from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.distributed_checkpoint import patch_to_save_first_replica
 from relaxc.attach.loop_hooks import attach_to_model
 from relaxc.attach.start import log_attach, start_worker
-from relaxc.build.plan_directory import MANIFEST, read_plan
+from relaxc.build.plan_directory import MANIFEST
 from relaxc.build.runtime_library import carried_runtime
 from relaxc.elastic.membership import Membership
 from relaxc.errors import ExchangeError
@@ -143,15 +143,6 @@ class Plan:
         )
         log_attach(worker)
         return attach_to_model(worker)
-
-
-def load(folder: str | Path) -> Plan:
-    """Read the plan that `relaxc compile -o` wrote to `folder`.
-
-    Raises BuildError (RX05) if a file is damaged or of another version of relaxc.
-    """
-    read_plan(Path(folder))
-    return open_plan(Path(folder))
 
 
 def open_plan(folder: Path) -> Plan:

@@ -9,6 +9,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 import msgspec
@@ -33,7 +34,7 @@ def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:
     other files, RX0504 if it can't be written.
     """
     target = folder.resolve()
-    _check_replaceable(target, folder)
+    _check_replaceable(target, folder, files)
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         with temporary_folder(target, 0o777 & ~_umask()) as temporary:  # all workers must be able to read it
@@ -46,11 +47,11 @@ def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:
         raise BuildError("RX0504", message, "give a folder with -o that you can write") from error
 
 
-def read_plan(folder: Path) -> Manifest:
-    """Check the files of the plan in `folder`, and return its manifest.
+def read_plan(folder: Path) -> Manifest | None:
+    """Check the files of the plan in `folder`. Return its manifest, or None if another release has written it.
 
     Raises BuildError: RX0510 if there is no such folder, RX0511 if it is not a plan, RX0512 if a file is missing or
-    damaged, RX0513 if another version of relaxc wrote it.
+    damaged.
     """
     compile_again = f"compile it again with `relaxc compile SPEC -o {folder}`"
     if not folder.exists():
@@ -67,7 +68,7 @@ def read_plan(folder: Path) -> Manifest:
     if damaged := first_damaged(folder, listing):
         damage = "altered or cut short" if (folder / damaged).exists() else "missing"
         raise BuildError("RX0512", f"the plan {folder} is damaged: its {damaged} is {damage}", compile_again)
-    return _decode(folder, (folder / MANIFEST).read_bytes(), compile_again)
+    return _decode((folder / MANIFEST).read_bytes())
 
 
 def usable_library(folder: Path, plan: Manifest, dtypes: Collection[str]) -> Path:
@@ -101,30 +102,33 @@ def _why_library_is_unusable(plan: Manifest, dtypes: Collection[str]) -> str | N
 # --- reading
 
 
-class _Version(msgspec.Struct, frozen=True):
-    """The fields that manifests of all versions have."""
+class Portable(msgspec.Struct, frozen=True):
+    """The fields of a manifest that spec.relax can't give again. All later releases must read them."""
 
-    format: int
-    relaxc: str
+    spec: str
+    parameters: tuple[manifest.ParameterPlan, ...] | None = None
+    trace: manifest.ModelTrace | None = None
+    is_from_library: bool = False
+    files: dict[str, str] | None = None
+    """None in format 22."""
 
 
-def _decode(folder: Path, raw: bytes, help: str) -> Manifest:
-    """Decode a manifest. Its version is checked first, since other versions may have other fields."""
+def read_portable(folder: Path) -> Portable:
+    """Read these fields from a plan of any release. Raises BuildError (RX0513) if its manifest lacks them."""
     try:
-        _check_version(folder, msgspec.json.decode(raw, type=_Version), help)
-        return manifest.decode(raw)
-    except msgspec.DecodeError as error:
-        message = f"the manifest of {folder} does not fit this version of relaxc: {error}"
-        raise BuildError("RX0513", message, help) from error
+        return msgspec.json.decode((folder / MANIFEST).read_bytes(), type=Portable)
+    except (OSError, msgspec.DecodeError) as error:
+        message = f"relaxc {__version__} can't read the manifest of {folder}: {error}"
+        raise BuildError("RX0513", message, "compile the spec again") from error
 
 
-def _check_version(folder: Path, written: _Version, help: str) -> None:
-    if written.format != manifest.FORMAT:
-        message = f"the plan {folder} has format {written.format}, and relaxc {__version__} reads {manifest.FORMAT}"
-        raise BuildError("RX0513", message, help)
-    if series(written.relaxc) != series(__version__):
-        message = f"the plan {folder} was made by relaxc {written.relaxc}, and this is {__version__}"
-        raise BuildError("RX0513", message, help)
+def _decode(raw: bytes) -> Manifest | None:
+    """Decode a manifest, or return None if another release has written it."""
+    with suppress(msgspec.DecodeError):
+        written = manifest.decode(raw)
+        if written.format == manifest.FORMAT and series(written.relaxc) == series(__version__):
+            return written
+    return None
 
 
 def series(version: str) -> tuple[str, ...]:
@@ -136,7 +140,7 @@ def series(version: str) -> tuple[str, ...]:
 # --- writing
 
 
-def _check_replaceable(target: Path, shown: Path) -> None:
+def _check_replaceable(target: Path, shown: Path, new_names: Collection[str]) -> None:
     """Raises BuildError RX0515 if `target` is anything but an empty folder or a plan."""
     if not target.exists():
         return
@@ -148,7 +152,8 @@ def _check_replaceable(target: Path, shown: Path) -> None:
         raise BuildError("RX0515", f"{shown} is not empty and is not a plan", help)
     # A plan's folder is replaced as a whole, which would delete files that the user has put there.
     listing = read_listing(target, LISTING)
-    if listing is not None and (others := names - {LISTING, *listing.files}):
+    own = {LISTING, *(new_names if listing is None else listing.files)}
+    if others := [name for name in names if name not in own or (target / name).is_dir()]:
         message = f"{shown} holds {min(others)}, which is not the plan's"
         raise BuildError("RX0515", message, "give another folder with -o, or move it away")
 

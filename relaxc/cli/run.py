@@ -11,11 +11,9 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from relaxc.base.resources import PACKAGE, PLAN_SPEC, is_plan
-from relaxc.base.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
+from relaxc.base.resources import PACKAGE, is_plan
+from relaxc.base.run_environment import ATTACH, EDGE_FILES, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
 from relaxc.base.supervisor import exit_status, passing_signals, supervised
-from relaxc.build import cache
-from relaxc.build.cache import on_stderr
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli import spec_commands
 from relaxc.comm.open_files import STORE_CLIENTS, raise_soft_limit
@@ -24,6 +22,8 @@ from relaxc.errors import UsageError
 
 STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
+LONGEST_VARIABLE = 100_000
+"""Linux starts no program with a variable of more than 128 KiB."""
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this host has trained with a plan\n"
@@ -59,7 +59,9 @@ def run(
         environment[REPORT] = str(report.absolute())
     if spec is not None:
         plan = _plan_folder(spec, settings)
-        environment |= {SPEC: str(plan), SOURCE: (plan / PLAN_SPEC).read_text()}
+        source = spec_commands.read_spec(str(plan))
+        environment |= {SPEC: str(plan), SOURCE: os.fsdecode(source.text.encode())}
+        environment[EDGE_FILES] = files if len(files := json.dumps(source.files)) < LONGEST_VARIABLE else "{}"
     elif settings:
         raise UsageError("--set changes a param of a spec, so it needs --spec")
     raise_soft_limit(STORE_CLIENTS)  # The command may host the store, as torchrun does.
@@ -83,19 +85,10 @@ def command_environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     if is_plan(spec) and not settings:
-        read_plan(Path(spec))
-        return Path(spec).resolve()
+        return (Path(spec) if read_plan(Path(spec)) else driver.compile_again(Path(spec))).resolve()
     source = spec_commands.read_spec(spec)
     built = driver.compile_plan(source, settings, spec_commands.plan_name(source), warn=spec_commands.show).folder
-    # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
-    entry = cache.get_or_build(
-        "runs",
-        built.name,
-        lambda folder: driver.deliver(built, folder / "plan"),
-        what="the plan",
-        report=on_stderr,
-    )
-    return (entry / "plan").resolve()
+    return driver.cached_plan(built).resolve()  # With `built`, the workers would compile the spec a second time.
 
 
 def only_submits_job(command: list[str]) -> bool:

@@ -150,23 +150,16 @@ def test_a_missing_file(folder: Path) -> None:
     assert read_error(folder).message.endswith("kernels.so is missing")
 
 
-def test_a_plan_of_another_format(tmp_path: Path) -> None:
-    raw = msgspec.json.encode({"format": 99, "relaxc": "9.0.0", "everything": "else"})
-    write_plan(tmp_path / "p", {MANIFEST: raw})
-    error = read_error(tmp_path / "p")
-    assert error.code == "RX0513"
-    assert "format 99" in error.message
+def test_a_plan_of_another_release_has_no_manifest_for_this_one(tmp_path: Path) -> None:
+    for other in plan(relaxc="0.0.1"), plan(format=manifest.FORMAT + 1):
+        write_plan(tmp_path / "p", files(other))
+        assert read_plan(tmp_path / "p") is None
 
 
-def test_a_plan_of_another_version(tmp_path: Path) -> None:
-    write_plan(tmp_path / "p", files(plan(relaxc="0.0.1")))
-    assert "0.0.1" in read_error(tmp_path / "p").message
-
-
-def test_a_manifest_with_missing_fields(tmp_path: Path) -> None:
-    raw = msgspec.json.encode({"format": manifest.FORMAT, "relaxc": relaxc.__version__})
-    write_plan(tmp_path / "p", {MANIFEST: raw})
-    assert read_error(tmp_path / "p").code == "RX0513"
+def test_a_manifest_that_no_release_has_written(tmp_path: Path) -> None:
+    write_plan(tmp_path / "p", {MANIFEST: msgspec.json.encode({"format": 99, "everything": "else"})})
+    with pytest.raises(BuildError, match=r"RX0513: .* can't read the manifest"):
+        relaxc.load(tmp_path / "p")
 
 
 def test_versions_of_one_series_read_each_others_plans() -> None:

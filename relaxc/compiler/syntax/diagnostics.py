@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -35,6 +35,8 @@ class Source:
 
     name: str
     text: str
+    files: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
+    """The edge files of a plan's spec, by their names in the text. Other specs read them from their folder."""
 
     @classmethod
     def read(cls, path: Path) -> Source:
@@ -353,6 +355,8 @@ class Collector:
     notes: tuple[str, ...] = ()
     error_count: int = 0
     """The number of errors, including repeated errors. A check has failed if it has increased this number."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The text of each edge file that the stage has read, by its name in the spec."""
     _seen: set[tuple[str, str, str, int, int]] = field(default_factory=set)
 
     def error(

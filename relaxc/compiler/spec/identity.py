@@ -1,0 +1,39 @@
+"""Describes which spec a plan comes from. Checkpoints hold these descriptions, so their form must never change."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+
+import msgspec
+
+from relaxc.base import resources
+from relaxc.compiler.spec import library
+from relaxc.compiler.spec.params import with_settings
+from relaxc.compiler.spec.spec import Spec
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.plan.manifest import Manifest
+
+
+def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
+    """Return the spec's names in the library, its words with its graphs, and the hash of its plan.
+
+    The name outlasts a retuning, the words outlast a release, and the hash outlasts another spelling.
+    """
+    own, folder = words(spec.source.text), resources.folder("specs")
+    names = [name for name in library.specs() if words(Source.read(folder / f"{name}.relax").text) == own]
+    settings = [words(f"{name}={value}") for name, value in sorted(spec.settings.items())]
+    graphs = [sha256(graph).hexdigest() for graph in dict.fromkeys(graphs_in(msgspec.json.encode(manifest)))]
+    text = words(with_settings(spec.source, spec.settings))
+    return *(" ".join([name, *settings]) for name in names), " ".join([text, *graphs]), manifest.hash
+
+
+def words(text: str) -> str:
+    """Return the text of a spec without its comments, its layout and its `cluster`."""
+    kept = (word for word in re.findall(r'"[^"\n]*"|#.*|[\w.]+|[^\s,;]', text) if not word.startswith("#"))
+    return re.sub(r"\bcluster \{[^}]*\} ?", "", " ".join(kept)).strip()
+
+
+def graphs_in(manifest: bytes) -> list[bytes]:
+    """Return the edges of each exchange whose topology comes from a file, as JSON. `manifest` may have any format."""
+    return re.findall(rb'\["(?:edges|arrows)",(\[\[.*?\]\])\]', msgspec.json.format(manifest, indent=-1))
