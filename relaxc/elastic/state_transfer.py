@@ -22,14 +22,15 @@ from relaxc.base.log import logger
 from relaxc.comm.collectives import average, broadcast_model, broadcast_object, checksum, received_from
 from relaxc.comm.process_groups import ProcessGroups
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.protocol import MemberProgress
+from relaxc.elastic.protocol import MemberProgress, foreign_state_error
 from relaxc.elastic.state_transfer_messages import StateSender, copy_state, receive_state
 from relaxc.errors import ExchangeError
-from relaxc.model.training_objects import TrainingObjects
+from relaxc.model.training_objects import TrainingObjects, steps_of
 from relaxc.worker.attach_results import ScheduledPlan
 from relaxc.worker.execution.plan_programs import PlanPrograms
 from relaxc.worker.state.counters import load_counters, stopped_counters
 from relaxc.worker.state.for_new_workers import depends_on_neighbours, with_all_counters
+from relaxc.worker.state.resume_rule import CHECKPOINT, NOTHING, Loaded, Ranks, decide
 from relaxc.worker.state.state import State
 from relaxc.worker.state.tensor_entries import majority
 
@@ -66,14 +67,20 @@ class MemberStatus(NamedTuple):
     is_finite: bool = True
     is_outvoted: bool = False
     """Whether the worker has found that its values differ from the values of the majority."""
+    optimizer_steps: int = 0
+    """The age of a checkpoint that lacks the plan's state."""
 
 
-def member_status(carried: CarriedState | None, progress: MemberProgress, iterations: int) -> MemberStatus:
+def member_status(
+    carried: CarriedState | None, progress: MemberProgress, iterations: int, training: TrainingObjects
+) -> MemberStatus:
     """Return the status of this worker. `carried` is None if the worker has just joined."""
+    steps = max(iterations, steps_of(training.optimizers))  # A script may reset the steps of its optimizer.
     if carried is None:
-        return MemberStatus(False, [0, 0], iterations)
+        return MemberStatus(False, [0, 0], iterations, optimizer_steps=steps)
     if carried.is_loaded:
-        return MemberStatus(False, [0, 0], iterations, carried.state.has_lost_a_round, carried.checksum)
+        lost_a_round = carried.state.has_lost_a_round
+        return MemberStatus(False, [0, 0], iterations, lost_a_round, carried.checksum, optimizer_steps=steps)
     return MemberStatus(
         True,
         list(progress.last_result),
@@ -82,6 +89,7 @@ def member_status(carried: CarriedState | None, progress: MemberProgress, iterat
         carried.checksum,
         carried.is_finite,
         carried.state.is_outvoted,
+        steps,
     )
 
 
@@ -91,6 +99,8 @@ class DonorChoice(NamedTuple):
     """The ranks that take over the donor's state."""
     differing: Sequence[int] = ()
     """The ranks that have finished as many iterations as the donor, but have other values."""
+    refused: int | None = None
+    """The rank with the newest checkpoint, if the run can't go on from it since it lacks the run's step."""
 
 
 def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
@@ -100,6 +110,12 @@ def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
     """
     trained = [rank for rank, status in enumerate(statuses) if status.has_state and status.is_finite]
     loaded = max((status.iterations for status in statuses if not status.has_state), default=0)
+    loads = [Loaded(0, CHECKPOINT if s.optimizer_steps else NOTHING, s.iterations, s.optimizer_steps) for s in statuses]
+    newest = decide(loads, Ranks.JOINING).newest
+    others = (s.optimizer_steps for s in statuses if s.has_state or s.iterations)
+    is_ahead = statuses[newest].optimizer_steps > max(others, default=0) and not statuses[newest].iterations
+    if is_ahead and not any(status.iterations for status in statuses):
+        return DonorChoice(newest, [rank for rank in range(len(statuses)) if rank != newest])
     if trained and loaded <= max(statuses[rank].iterations for rank in trained):
         choice = _continue_run(statuses, trained)
     elif loaded or not any(status.has_state for status in statuses):
@@ -110,8 +126,8 @@ def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
             "resume from the last checkpoint, perhaps with a lower learning rate",
         )  # fmt: skip
     if any(status.has_lost_a_round for status in statuses):
-        return DonorChoice(choice.donor, [rank for rank in range(len(statuses)) if rank != choice.donor])
-    return choice
+        choice = DonorChoice(choice.donor, [rank for rank in range(len(statuses)) if rank != choice.donor])
+    return choice._replace(refused=newest if is_ahead else None)
 
 
 def _begin_run(statuses: Sequence[MemberStatus], iterations: int) -> DonorChoice:
@@ -167,18 +183,20 @@ class StateTransfer:
         self._progress = progress
         self._current = membership.current
         state = None if carried is None else carried.state
-        empty = State(scheduled.manifest.hash)
-        status = member_status(carried, progress, membership.iteration)
+        empty = State()
+        status = member_status(carried, progress, membership.iteration, training)
         statuses = [MemberStatus(*each) for each in groups.gather(status)]
         choice = choose_donor(statuses)
         self._donor, behind, best = choice.donor, choice.behind, statuses[choice.donor]
+        if choice.refused == groups.rank:
+            raise foreign_state_error(status.optimizer_steps, best.iterations)
         _log_choice(choice, statuses, groups.rank)
         if not best.has_state and groups.rank not in behind:  # the run begins, or resumes from a checkpoint
             state = state or empty
             # A checkpoint counts as a result, so a member that returns later can't replace it by an older state.
             last_result = membership.view.number if best.iterations else 0, 0
             progress.take_over(MemberProgress(best.iterations, progress.last_due, last_result=last_result))
-            if best.iterations == 0:
+            if best.iterations == 0 and not behind:
                 broadcast_model(training.model, groups)
         self.is_donor = is_donor = groups.rank == self._donor
         sent = self._common_state(state) if state is not None and is_donor else None

@@ -124,10 +124,14 @@ def is_dummy_step(optimizer: torch.optim.Optimizer) -> bool:
     return all(group.get("lr") == 0 for group in optimizer.param_groups)
 
 
-def has_stepped(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether the optimizer has the state of earlier steps. A `step` of 1 doesn't count, as it may be a dummy step."""
-    states = (state for state in optimizer.state.values() if isinstance(state, Mapping) and state)
-    return any("step" not in state or (torch.as_tensor(state["step"]) > 1).any() for state in states)
+def steps_of(optimizers: Sequence[torch.optim.Optimizer]) -> int:
+    """Return the largest `step` in the states, or 2 for a state without one. A 1 may be a dummy step, and counts as 0.
+
+    A wrapper doesn't count, since ZeroRedundancyOptimizer may have no state on some ranks.
+    """
+    states = (state for each in optimizers if not inner_optimizers(each) for state in each.state.values())
+    steps = (int(torch.as_tensor(s.get("step", 2)).max()) for s in states if isinstance(s, Mapping) and s)
+    return max((each for each in steps if each > 1), default=0)
 
 
 def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:

@@ -6,5 +6,5 @@ relaxc/attach/.
     worker.py              the events of a step, in their order
     base_worker.py         the worker's parts, and its start, restart and end
     checkpoint_saving.py   collects the plan's state for a checkpoint
-    checkpoint_loading.py  decides how the run goes on after the script has loaded a checkpoint
+    checkpoint_loading.py  resumes or restarts the plan after the script has loaded a checkpoint
 """

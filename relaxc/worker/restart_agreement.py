@@ -25,14 +25,19 @@ def gather_for_restart(worker: BaseWorker, call: str, value: Any) -> list[Any]:
     """
     of_replica = gather_over_replica(value, worker.checked.parameters)
     worker.connection.failures.loop.enter_call(call)
-    with worker.connection.collective(call):
+    return gather_from_workers(worker, call, of_replica)
+
+
+def gather_from_workers(worker: BaseWorker, call: str, values: list[Any]) -> list[Any]:
+    """Return the `values` of all workers in one list. Collective."""
+    with worker.connection.collective(call, reraise=True):
         worker.programs.quiesce(applies_received_rounds=False)
         groups = worker.connection.remaining_groups
         # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
         # trains on, and abort the process.
         groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
         groups.finish_gather(RESTART_TAG)
-        return [each for values in groups.gather(of_replica) for each in values]
+        return [each for of_worker in groups.gather(values) for each in of_worker]
 
 
 def prepare_new_start(worker: BaseWorker, call: str) -> None:

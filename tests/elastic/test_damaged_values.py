@@ -204,20 +204,3 @@ def test_an_anchor_that_differs_is_an_error(pool: Pool, family: str) -> None:
     for message in pool.run(fixed_worker, 3, family, "bit"):
         assert "RX0605: replicas differ after iteration 8: the algorithm's state for " in message
         assert "of rank 1" in message and "anchor" not in message
-
-
-def load_different_steps(rank: int, _workers: int, family: str) -> str:
-    training, states = Training(family), []
-    for t in range(4):
-        training.step(t)
-        states.append(training.relaxed.state_dict() | {"weights": loops.weights(training.model)})
-    state = states[rank]
-    training.model.load_state_dict(dict(zip(training.model.state_dict(), state.pop("weights"), strict=True)))
-    training.relaxed.load_state_dict(state)
-    return loops.refused("RX0605", lambda: training.step(0))
-
-
-@pytest.mark.parametrize("family", one_in(2, ["exact", "diloco", "gossip"]))
-def test_states_of_different_steps_are_refused(pool: Pool, family: str) -> None:
-    for message in pool.run(load_different_steps, 2, family):
-        assert "after a checkpoint was loaded: rank 0 has iteration 1, rank 1 has iteration 2" in message

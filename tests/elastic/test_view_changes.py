@@ -13,7 +13,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from cases import one_in
-from log_lines import warned
 from loops import plan
 from pool import Pool, WorkerError
 from same_members import end_view, same_members
@@ -179,12 +178,10 @@ def load_old_states(_rank: int, workers: int) -> None:
         relaxed, step = training(SPECS[0], membership)
         old = relaxed.state_dict()
         relaxed._failures.abort_step("a test")
-        with warned("can't be loaded"):
-            incomplete = relaxed.state_dict()
-        with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
-            relaxed.load_state_dict(incomplete)
+        with pytest.raises(ExchangeError, match="RX0603: the members of the run are changing"):
+            relaxed.state_dict()
         step()
-        with pytest.raises(ExchangeError, match="after the run has begun to train"):
+        with pytest.raises(ExchangeError, match=r"RX0606: .* after attach"):
             relaxed.load_state_dict(old)
         relaxed.detach()
 

@@ -14,7 +14,7 @@ from relaxc.integrations.explicit.tensors import Templates, checked_tensor
 from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.guessed_roles import guess_warnings
-from relaxc.worker.checkpoint_loading import resume_tensors
+from relaxc.worker.checkpoint_loading import load_state_dict
 from relaxc.worker.checkpoint_saving import tensors_state_dict
 from relaxc.worker.setup.scheduling import selector_warnings
 
@@ -77,7 +77,7 @@ class TensorAverager:
 
     def resume(self, saved: Mapping[str, Any] | None) -> None:
         """Continue from a saved state, or from step 0 if this process has loaded none. Collective."""
-        resume_tensors(self.worker, saved)
+        load_state_dict(self.worker, saved)
 
 
 def _key_of(template: torch.Tensor) -> torch.Tensor:

@@ -173,7 +173,7 @@ class Exchange:
         without the state loses only the compression error of its last step.
 
         Returns:
-            A flat dictionary of numbers and CPU tensors, and a string that describes the tensors.
+            A flat dictionary of numbers and CPU tensors, and strings that describe the spec and the tensors.
 
         Raises:
             ExchangeError: (RX0641) The object is closed, or an exchange is in flight.
@@ -187,8 +187,8 @@ class Exchange:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, with results that are bitwise identical to an uninterrupted run.
 
-        All processes must call this method. If the tensors had another dtype, memory format or order when the state was
-        saved, the residuals restart as zeros, and the log says so.
+        All processes must call this method. If the state was saved with another spec, or the tensors had another dtype,
+        memory format or order, the residuals restart as zeros, and the log says so.
 
         Args:
             state: The result of `state_dict()` on this rank. To resume with another group size, merge the dictionaries

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 import torch
 
+from relaxc.plan.enums import Shape
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import BodyPlan
 from relaxc.worker.attach_results import Connection, ScheduledPlan
@@ -16,9 +19,29 @@ from relaxc.worker.state.state import CONTROL, State
 from relaxc.worker.state.tensor_entries import RESIDUAL_KINDS, entries
 
 
+def why_other_states(state: State, scheduled: ScheduledPlan) -> str:
+    """Name a state of an algorithm that only the checkpoint or only the plan has, or whose sizes differ."""
+    saved = {(f"state/{key}", value.numel()) for key, value in state.below("state/").items()}
+    saved |= {(key.partition("/")[2], 1) for key in state.below(CONTROL) if key.split("/")[1] == "number"}
+    own = set()
+    for parameter in (p for p in scheduled.parameters.parameters if p.elements):
+        program = scheduled.bodies_by_name[parameter.name].program
+        for each in program.states if program else ():
+            key = f"number/{each.name}" if each.shape == Shape.CPU_SCALAR else f"state/{each.name}/{parameter.name}"
+            own.add((key, resized(parameter, each.extent).elements if each.shape == Shape.TENSOR else 1))
+    return f"the state belongs to another spec: they differ in {min(saved ^ own)[0]}" if saved ^ own else ""
+
+
 def fit_state(state: State, connection: Connection) -> State:
     """Return `state` with the keys and sizes of a connection that has not started."""
+    state = state.where(lambda key: key.kind != "scales").updated(fitting_scales(state.values, connection))
     return with_all_counters(_fit_to_owners(state, connection), connection.programs)
+
+
+def fitting_scales(values: Mapping[str, Any], connection: Connection) -> dict[str, torch.Tensor]:
+    """Return the saved scales that fit this plan. After a retuning, the plan measures the others again."""
+    own = connection.gradients.equilibration.state()
+    return {key: values[key] for key, scales in own.items() if key in values and len(values[key]) == len(scales)}
 
 
 def _fit_to_owners(state: State, connection: Connection) -> State:

@@ -117,6 +117,11 @@ def _find_hook(optimizer: Optimizer) -> StateDictHook | None:
     return next((hook for hook in hooks if isinstance(hook, StateDictHook)), None)
 
 
+def has_followed_plan(optimizer: Optimizer) -> bool:
+    """Whether a plan was attached to the optimizer, or it has loaded an entry."""
+    return _find_hook(optimizer) is not None
+
+
 def state_dict_hook_of(optimizer: Optimizer) -> StateDictHook:
     """Return the `StateDictHook` of an optimizer. The first call registers it."""
     if (hook := _find_hook(optimizer)) is None:

@@ -81,7 +81,7 @@ def write_first_weights_alone(rank: int, _workers: int) -> None:
 
 def test_a_worker_that_changes_its_first_weights_alone_is_named(pool: Pool) -> None:
     for good, (_, text) in pool.answers(write_first_weights_alone, 2):
-        assert not good and "RX0603" in text and "rank 0 has called a function that changes the weights" in text
+        assert not good and "RX0606: rank 0 has only changed its weights, and rank 1 has loaded nothing" in text
 
 
 def load_own_weights(rank: int, workers: int, spec: str) -> None:

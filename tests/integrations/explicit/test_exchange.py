@@ -328,7 +328,7 @@ def other_steps(rank: int, workers: int) -> None:
     if rank == 0:
         exchange.load_state_dict(state)
     message = loops.refused("RX0606", lambda: exchange.all_reduce(gradient))
-    assert "iteration 0" in message and "iteration 1" in message
+    assert "rank 0 has loaded a checkpoint, and rank 1 has loaded nothing" in message
     for wrong in (early, {}):
         loops.refused("RX0606", lambda: exchange.load_state_dict(wrong if rank else state))  # noqa: B023
     exchange.load_state_dict(state)

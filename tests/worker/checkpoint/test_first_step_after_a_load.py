@@ -19,7 +19,7 @@ from torchrun import on_two_workers, output_of, start_command
 
 import relaxc
 
-ANEW = "the plan starts anew from the weights in the model, since the optimizer has already stepped"
+ANEW = "the plan starts anew from the weights in the model, since the checkpoint has no state of the plan"
 RESUMES = "step 5: the plan resumes"
 
 

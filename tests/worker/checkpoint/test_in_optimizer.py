@@ -97,8 +97,7 @@ def test_the_checkpoint_of_another_spec_starts_the_plan_anew(pool: Pool, tmp_pat
     pool.run(life, 2, "compressed", tmp_path)
     (first, weights, log), (_, others, _) = pool.run(life, 2, "exact", tmp_path)
     assert (
-        first == SAVED
-        and "starts anew from the weights in the model, since the optimizer was saved with another" in log
+        first == SAVED and "starts anew from the weights in the model, since the state belongs to another spec" in log
     )
     loops.same(weights, others)
 
@@ -321,7 +320,7 @@ def other_weights(_rank: int, _workers: int) -> str:
 
 
 def test_the_state_is_dropped_if_the_model_holds_other_weights(pool: Pool) -> None:
-    assert "the model had other weights when the optimizer was saved" in pool.run(other_weights, 2)[0]
+    assert "the model had other weights when the plan's state was saved" in pool.run(other_weights, 2)[0]
 
 
 def alone(rank: int, _workers: int, family: str) -> None:

@@ -137,10 +137,10 @@ def refusals(rank: int, workers: int) -> None:
     before = relaxed.state_dict()
     cases = {
         "not the state of a plan": {"model": 1},
-        "belongs to another plan: it has no residual/": exact,
-        "belongs to another plan": late,
+        "belongs to another spec: it has no residual/": {k: v for k, v in exact.items() if k != "spec"},
+        "belongs to another spec, `relax gradients { delay = 2": late,
         "another model: it has 0.bias[17] where this model has 0.bias[16]": wide,
-        "another version of relaxc": {**good, "format": 4},
+        "a format that this version of relaxc doesn't know": {**good, "format": 4},
         "another rank's keys": {k.replace(f"rank{rank}", "rank7"): v for k, v in good.items()},
         "does not use": {**good, "residual/elsewhere/rank0": torch.zeros(3)},
     }
@@ -151,7 +151,7 @@ def refusals(rank: int, workers: int) -> None:
     loops.same(*([s[k] for k in before if isinstance(s[k], torch.Tensor)] for s in (before, after)))
     relaxed.detach()
     bare = loops.attach(loops.EXACT, model)
-    assert "does not use" in loops.refused("RX0606", lambda: bare.load_state_dict(good))
+    assert "another spec" in loops.refused("RX0606", lambda: bare.load_state_dict(good))
     bare.detach()
 
 

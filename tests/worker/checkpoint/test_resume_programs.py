@@ -184,7 +184,7 @@ def refusals(rank: int, workers: int) -> None:
     bare = {k: v for k, v in good.items() if not k.startswith("state/")}
     key = f"state/seen/0.weight/rank{rank}"
     cases = {
-        "belongs to another plan: it has no state/": bare,
+        "belongs to another spec: it has no state/": bare,
         "does not use": {**good, "state/other/0.weight/rank0": torch.zeros(3)},
         "elements in the state": {**good, key: torch.zeros(3)},
     }
@@ -193,7 +193,7 @@ def refusals(rank: int, workers: int) -> None:
     relaxed.load_state_dict(good)
     relaxed.detach()
     exact = loops.plan(loops.EXACT).attach(model, optimizer)
-    assert "does not use" in loops.refused("RX0606", lambda: exact.load_state_dict(good))
+    assert "another spec" in loops.refused("RX0606", lambda: exact.load_state_dict(good))
     exact.detach()
 
 

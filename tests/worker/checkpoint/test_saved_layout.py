@@ -134,7 +134,7 @@ def with_another_entry(_rank: int, _workers: int, is_elastic: bool, key: str) ->
     weights, of_optimizer, _ = saved_run("diloco")
     entry = of_optimizer["relaxc"].value
     # Nothing but the format is read from an entry of another format.
-    of_optimizer["relaxc"] = {"format": 4} if key == "format" else entry | {key: 0}
+    of_optimizer["relaxc"] = {"format": 4} if key == "format" else entry | {key: "other"}
     script = Script()
     script.model.load_state_dict(weights)
     script.optimizer.load_state_dict(of_optimizer)
@@ -144,10 +144,10 @@ def with_another_entry(_rank: int, _workers: int, is_elastic: bool, key: str) ->
 @pytest.mark.parametrize(
     ("is_elastic", "key", "line"),
     [
-        (False, "format", f"step 0: {ANEW}the optimizer was saved with another version of relaxc"),
-        (True, "format", f"step 0: {ANEW}the optimizer was saved with another version of relaxc"),
-        (True, "plan", f"step {SAVED}: {ANEW}the optimizer was saved with another plan"),
-        (True, "checksum", f"step {SAVED}: {ANEW}the model had other weights when the optimizer was saved"),
+        (False, "format", f"step 0: {ANEW}the state has a format that this version of relaxc doesn't know"),
+        (True, "format", f"step 0: {ANEW}the state has a format that this version of relaxc doesn't know"),
+        (True, "spec", f"step {SAVED}: {ANEW}the state belongs to another spec, `other`"),
+        (True, "checksum", f"step {SAVED}: {ANEW}the model had other weights when the plan's state was saved"),
     ],
 )
 def test_the_log_says_once_why_an_entry_is_dropped(pool: Pool, is_elastic: bool, key: str, line: str) -> None:

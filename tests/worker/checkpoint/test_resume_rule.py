@@ -1,0 +1,193 @@
+"""Each row of the table in docs/how-to/checkpoints.md, for each way in which a state enters a run."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from cases import one_in
+from log_lines import logged
+from pool import Pool
+from same_members import same_members
+
+import relaxc
+from relaxc.elastic import agreement
+from relaxc.errors import RelaxError
+
+GRADIENTS = "relax gradients { compress = 8bit, feedback = worker }"
+UPDATES = "relax with diloco { period = 4, momentum = 0.5 }"
+OTHER = {GRADIENTS: GRADIENTS.replace("8bit", "4bit"), UPDATES: UPDATES.replace("0.5", "0.4")}
+"""Specs whose states have the same keys and sizes."""
+OLDER, SAVED, MORE = 4, 8, 4
+
+
+class Script:
+    def __init__(self) -> None:
+        self.model = loops.mlp()
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
+        self.relaxed: Any = None
+
+    def attach(self, spec: str, is_exchange: bool, **options: Any) -> None:
+        if is_exchange:
+            self.relaxed = relaxc.Exchange(loops.plan(spec), self.model)
+        else:
+            self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, **options)
+
+    def step(self, rank: int, iteration: int) -> None:
+        self.optimizer.zero_grad()
+        loops.backward(self.model, rank, iteration)
+        if isinstance(self.relaxed, relaxc.Exchange):
+            self.relaxed.all_reduce([p.grad for p in self.model.parameters()])
+        self.optimizer.step()
+
+    def load(self, checkpoint: dict[str, Any], with_entry: bool = True) -> None:
+        self.model.load_state_dict(checkpoint["model"])
+        saved = copy.deepcopy(checkpoint["optimizer"])
+        self.optimizer.load_state_dict({key: v for key, v in saved.items() if with_entry or key != "relaxc"})
+
+    def end(self) -> None:
+        self.relaxed.close() if isinstance(self.relaxed, relaxc.Exchange) else self.relaxed.detach()
+
+
+def checkpoints_of(spec: str, is_exchange: bool) -> dict[int, dict[str, Any]]:
+    script, checkpoints = Script(), {}
+    script.attach(spec, is_exchange)
+    for step in range(1, SAVED + MORE + 1):
+        script.step(dist.get_rank(), step - 1)
+        if step % 4 == 0:
+            parts = {"model": script.model, "optimizer": script.optimizer, "relaxed": script.relaxed}
+            checkpoints[step] = copy.deepcopy({name: part.state_dict() for name, part in parts.items()})
+    script.end()
+    return checkpoints
+
+
+def checkpoint_for(row: str, rank: int, spec: str, is_exchange: bool) -> tuple[dict[str, Any] | None, dict[int, Any]]:
+    """Return what this rank loads in a row of the table, and all checkpoints of the run. Rank 1 has the newest one."""
+    run = checkpoints_of(OTHER[spec] if row == "another spec" else spec, is_exchange)
+    checkpoint = copy.deepcopy(run[OLDER if rank == 0 and row.startswith("different steps") else SAVED])
+    if row == "other weights":
+        checkpoint["model"] = copy.deepcopy(run[OLDER]["model"])
+    if row.endswith("without the key"):
+        checkpoint["optimizer"].pop("relaxc", None)
+        checkpoint["relaxed"] = None
+    return None if rank == 0 and row.startswith("one rank") else checkpoint, run
+
+
+class Outcome(NamedTuple):
+    text: str
+    """The log, and the error if there was one."""
+    first: str
+    """Which weights the model had before the first update, or after the error."""
+    is_uninterrupted: bool
+
+
+def resume(rank: int, workers: int, way: str, spec: str, row: str) -> tuple[str, str, bool]:
+    checkpoint, run = checkpoint_for(row, rank, spec, way == "Exchange")
+    dist.all_gather_object(of_ranks := [None] * workers, checkpoint)
+    script, first = Script(), None
+    with ExitStack() as stack:
+        lines, options = stack.enter_context(logged()), {}
+        if "member" in way:
+            stack.enter_context(patch.object(agreement, "RETURN_TIME", 0))
+            options["membership"] = stack.enter_context(same_members(workers))
+        try:
+            if checkpoint and "after attach" not in way and "relaxed" not in way:
+                script.load(checkpoint)
+            script.attach(spec, way == "Exchange", **options)
+            if "member" in way and "relaxed" in way:  # The ranks of a membership may differ from those of the pool.
+                checkpoint = of_ranks[rank := options["membership"].rank]
+            if checkpoint and ("after attach" in way or "relaxed" in way):
+                script.load(checkpoint, with_entry="relaxed" not in way)
+            if checkpoint and checkpoint["relaxed"] and ("relaxed" in way or way == "Exchange"):
+                script.relaxed.load_state_dict(checkpoint["relaxed"])
+            first = loops.weights(script.model)
+            for step in range(SAVED, SAVED + MORE):
+                script.step(rank, step)
+        except RelaxError as error:
+            lines.append(str(error))
+            first = loops.weights(script.model)
+        if script.relaxed is not None:
+            script.end()
+    known = {"initial": loops.mlp().state_dict(), "older": run[OLDER]["model"], "saved": run[SAVED]["model"]}
+    name = next((name for name, weights in known.items() if all(map(torch.equal, first, weights.values()))), "updated")
+    last = run[SAVED + MORE]["model"].values()
+    return "\n".join(lines), name, all(map(torch.equal, loops.weights(script.model), last))
+
+
+RESUMES, NEWEST = "resumes bit for bit", "goes on from the newest checkpoint"
+ANEW = "the plan starts anew from the weights in the model, since "
+ERROR = "RX0606: "
+NO_STATE = "the checkpoint has no state of the plan"
+OTHER_SPEC = "the state belongs to another spec, `relax "
+OTHER_WEIGHTS = "the model had other weights when the plan's state was saved"
+OTHER_STEPS = ERROR + f"rank 0 has loaded step {OLDER}, and rank 1 has loaded step {SAVED}"
+ONE_RANK = ERROR + "rank 0 has loaded nothing, and rank 1 has loaded a checkpoint"
+AFTER_ATTACH = ERROR + "a member can't go on from other weights or another step that it has loaded after attach"
+
+FIXED_RANKS = {
+    "the same spec": RESUMES,
+    "all ranks without the key": ANEW + NO_STATE,
+    "another spec": ANEW + OTHER_SPEC,
+    "other weights": ANEW + OTHER_WEIGHTS,
+    "different steps": OTHER_STEPS,
+    "different steps without the key": OTHER_STEPS,
+    "one rank": ONE_RANK,
+    "one rank without the key": ONE_RANK,
+}
+TABLE = {
+    "optimizer before attach": FIXED_RANKS,
+    "optimizer after attach": FIXED_RANKS,
+    "relaxed.load_state_dict": {
+        "the same spec": RESUMES,
+        "another spec": ERROR + OTHER_SPEC,
+        "other weights": ANEW + OTHER_WEIGHTS,
+        "different steps": OTHER_STEPS,
+        "one rank": ONE_RANK,
+    },
+    "Exchange": {
+        "the same spec": RESUMES,
+        "another spec": ANEW + OTHER_SPEC,
+        "different steps": OTHER_STEPS,
+        "one rank": ONE_RANK,
+    },
+    "member": FIXED_RANKS | {row: NEWEST for row in FIXED_RANKS if row.startswith(("different", "one"))},
+    "member after attach": dict.fromkeys(["the same spec", "all ranks without the key"], AFTER_ATTACH),
+    "relaxed.load_state_dict of a member": {
+        "the same spec": RESUMES,
+        "another spec": ERROR + OTHER_SPEC,
+        "other weights": ERROR + OTHER_WEIGHTS,
+        "different steps": OTHER_STEPS,
+        "one rank": ONE_RANK,
+    },
+}
+
+
+def cases() -> list[Any]:
+    """Return each cell with both specs. `Exchange` takes only one, and no residual depends on the weights."""
+    cells = [(way, row) for way, rows in TABLE.items() for row in rows]
+    of_updates = [(way, UPDATES, row) for way, row in cells if way != "Exchange"]
+    of_gradients = [(way, GRADIENTS, row) for way, row in cells if not ("relaxed" in way and row == "other weights")]
+    of_exchange = [case for case in of_gradients if case[0] == "Exchange"]
+    return [*of_updates, *of_exchange, *one_in(3, [case for case in of_gradients if case not in of_exchange])]
+
+
+@pytest.mark.parametrize(("way", "spec", "row"), cases())
+def test_each_way_to_load_follows_the_same_rule(pool: Pool, way: str, spec: str, row: str) -> None:
+    outcomes, expected = [Outcome(*each) for each in pool.run(resume, 2, way, spec, row)], TABLE[way][row]
+    texts = "\n".join(outcome.text for outcome in outcomes)
+    if expected.startswith(ERROR):
+        assert all(expected in outcome.text for outcome in outcomes), texts
+        assert "updated" not in [outcome.first for outcome in outcomes]
+        return
+    assert "RX0" not in texts.replace("[RX0", ""), texts
+    assert [outcome.first for outcome in outcomes] == ["older" if row == "other weights" else "saved"] * 2
+    if expected == RESUMES:
+        assert all(outcome.is_uninterrupted for outcome in outcomes) and ANEW not in texts, texts
+    elif expected != NEWEST:
+        assert texts.count(expected) == 1, texts
