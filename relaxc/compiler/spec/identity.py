@@ -30,7 +30,7 @@ def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
 
 def words(text: str) -> str:
     """Return the text of a spec without its comments, its layout and its `cluster`."""
-    kept = (word for word in re.findall(r'"[^"\n]*"|#.*|[\w.]+|[^\s,;]', text) if not word.startswith("#"))
+    kept = (word for word in re.findall(r'"[^"\r\n]*"|#[^\r\n]*|[\w.]+|[^\s,;]', text) if not word.startswith("#"))
     return re.sub(r"\bcluster \{[^}]*\} ?", "", " ".join(kept)).strip()
 
 

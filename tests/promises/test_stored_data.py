@@ -1,0 +1,151 @@
+"""The checkpoints and plans that each release has written still open. tests/support/stored_runs.py writes them."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from contextlib import ExitStack
+from os import environ
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import stored_runs
+import torch
+from folders import ROOT
+from log_lines import logged
+from pool import Pool
+from same_members import same_members
+from stored_runs import EDGE_FILES, MORE, PLANS, SAVED, SPECS, WORKERS, Training, read
+
+import relaxc
+from relaxc.cli.main import status
+from relaxc.compiler import pipeline
+from relaxc.elastic import agreement
+
+STORED = Path(__file__).with_name("stored")
+RELEASES = sorted(folder.name for folder in STORED.iterdir())
+NOT_REPEATABLE = {"asynchronous", "low_rank"}
+"""Their results depend on the timing, or on the processor's matrix products."""
+RETUNED: dict[str, set[str]] = {}
+"""By release, the runs whose specs compute something else today. Their states must arrive, but they go on differently."""
+
+
+def resume(rank: int, workers: int, file: Path, name: str, way: str) -> tuple[dict[str, Any], torch.Tensor, str]:
+    """Return the plan's state right after the load, the weights MORE steps later, and the log."""
+    saved, training = read(file)[rank], Training()
+    training.model.load_state_dict(saved["model"])
+    if way in ("optimizer", "member"):
+        training.optimizer.load_state_dict(saved["optimizer"])
+    with ExitStack() as stack:
+        lines, options = stack.enter_context(logged()), {}
+        if way == "member":
+            stack.enter_context(patch.object(agreement, "RETURN_TIME", 0))
+            options["membership"] = stack.enter_context(same_members(workers))
+        training.attach(SPECS[name], way == "exchange", **options)
+        if way in ("state_dict", "exchange"):
+            training.model.load_state_dict(saved["model"])
+            training.relaxed.load_state_dict(saved["relaxed"])
+        elif way == "optimizer":  # attach has given all ranks the weights of rank 0
+            assert training.relaxed.iterations == SAVED
+        state = training.relaxed.state_dict()
+        later = training.train(range(SAVED, SAVED + MORE), rank)
+        training.end()
+    return state, later, "\n".join(lines)
+
+
+def values_of(state: dict[str, Any], kinds: tuple[str, ...]) -> dict[str, Any]:
+    return {key: torch.as_tensor(value).tolist() for key, value in state.items() if key.startswith(kinds)}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    ("name", "way"), [*((name, way) for name in SPECS for way in ("optimizer", "state_dict")), ("two_bits", "exchange")]
+)
+def test_a_stored_run_resumes(pool: Pool, release: str, name: str, way: str) -> None:
+    file = STORED / release / f"{'exchange' if way == 'exchange' else name}.pt.xz"
+    results = pool.run(resume, WORKERS[name], file, name, way)
+    for saved, (state, later, log) in zip(read(file), results, strict=True):
+        assert "anew" not in log
+        kinds = "residual/", "owner/", "state/", "saved/", "buffer/", "codec/", "weight/"
+        assert values_of(state, kinds) == values_of(saved["relaxed"], kinds)
+        if name not in NOT_REPEATABLE | RETUNED.get(release, set()):
+            assert torch.equal(later, saved["later"])
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("name", ["compressed", "delayed", "diloco", "two_bits", "late_updates", "low_rank"])
+def test_an_elastic_run_resumes_from_a_stored_run(pool: Pool, release: str, name: str) -> None:
+    """The ranks may change, and a member drops its exchanges in flight. So only replicated states are compared."""
+    file = STORED / release / f"{name}.pt.xz"
+    results = pool.run(resume, WORKERS[name], file, name, "member")
+    logs = "\n".join(log for _, _, log in results)
+    assert f"the run continues from step {SAVED}" in logs and "anew" not in logs
+    shared = values_of(read(file)[0]["optimizer"]["relaxc"]["state"]["shared"], ("state/",))
+    for state, _, _ in results:
+        assert shared.items() <= {key.rpartition("/")[0]: v for key, v in values_of(state, ("state/",)).items()}.items()
+
+
+@pytest.fixture(params=RELEASES)
+def plans(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Unpack the plans of a release into the working directory, beside edge files with other graphs."""
+    monkeypatch.chdir(tmp_path)
+    with tarfile.open(STORED / request.param / "plans.tar.xz") as archive:
+        archive.extractall(filter="data")
+    for name in EDGE_FILES:
+        Path(name).write_text("0 1\n")
+    return tmp_path
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in folder.iterdir()}
+
+
+@pytest.mark.parametrize("name", SPECS)
+def test_a_stored_plan_opens_and_stays_as_it_is(plans: Path, name: str) -> None:
+    before = files_in(plans / name)
+    manifest = relaxc.load(name).manifest
+    assert manifest.hash == relaxc.compile((plans / name / "spec.relax").read_text()).manifest.hash
+    assert manifest.spec == (name if name == SPECS[name] else "<text>")
+    assert status(["run", "--spec", f"./{name}", "--", "true"]) == 0
+    assert files_in(plans / name) == before
+
+
+@pytest.mark.parametrize("name", sorted(PLANS.keys() - SPECS.keys()))
+def test_a_stored_plan_keeps_its_graphs(plans: Path, name: str) -> None:
+    for plan in relaxc.load(plans / name), relaxc.compile(plans / name):
+        graphs = [exchange.topology[1] for exchange in plan.manifest.exchanges]
+        assert graphs == list(EDGE_FILES.values())[: 1 + (name == "two_graphs")]
+
+
+def test_each_stored_spec_is_still_accepted(plans: Path) -> None:
+    files = sorted(plans.glob("library/*.relax"))
+    assert len(files) > 50
+    for file in files:
+        assert pipeline.to_spec(pipeline.read_spec(file), {}).uses
+
+
+@pytest.mark.slow
+def test_the_next_release_opens_all_of_this(tmp_path: Path) -> None:
+    """The copy has another version, another plan format, other kernels and a retuned `two_bits`."""
+    for folder in "relaxc", "grammar", "codegen", "runtime", "specs", "docs", "tests/support", "tests/promises":
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    for file in "pyproject.toml", "tests/conftest.py":
+        shutil.copy(ROOT / file, tmp_path / file)
+    subprocess.run([sys.executable, stored_runs.__file__, tmp_path / "tests/promises/stored/current"], check=True)
+    for file, old, new in [
+        ("relaxc/version.py", r'__version__ = "', '__version__ = "9'),
+        ("relaxc/plan/manifest.py", r"\nFORMAT = ", "\nFORMAT = 9"),
+        ("codegen/kernels.cpp.j2", r"#include", "// another comment\n#include"),
+        ("specs/two_bits.relax", r"fitted\(2.5\)", "fitted(2.25)"),
+        ("tests/promises/test_stored_data.py", r"set\(\)\):", '{"two_bits"}):'),
+    ]:
+        text, count = re.subn(old, new, (tmp_path / file).read_text(), count=1)
+        assert count == 1, file
+        (tmp_path / file).write_text(text)
+    command = [sys.executable, "-m", "pytest", "-x", "tests/promises/test_stored_data.py", "-m", "not slow"]
+    subprocess.run(command, check=True, cwd=tmp_path, env=environ | {"PYTHONPATH": str(tmp_path)})

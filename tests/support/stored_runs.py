@@ -1,0 +1,144 @@
+"""Writes the checkpoints and plans that tests/promises/ keeps of each release, and resumes from them.
+
+    python tests/support/stored_runs.py tests/promises/stored/VERSION
+
+It uses only the documented interface, so each release can run it. The training rounds each operation on its own, so
+that all processors compute the same bits.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import lzma
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import relaxc
+
+SPECS = {
+    "exact": "relax gradients",
+    "compressed": "relax gradients { compress = 8bit, feedback = both }",
+    "delayed": "relax gradients { delay = 1 }",
+    "local": "relax with local_sgd { period = 4 }",
+    "diloco": "relax with streaming_diloco { period = 4, late = 2, momentum = 0.5 }",
+    "gossip": "compress=8bit, topology=ring, delay=2",
+    "asynchronous": "relax with swarm",
+    "two_bits": "two_bits",
+    "late_updates": "late_updates",
+    "low_rank": "low_rank",
+}
+WORKERS = dict.fromkeys(SPECS, 2) | {"compressed": 3, "two_bits": 3}
+"""Only with more than two workers does a worker own a part of the residuals."""
+SAVED, MORE = 10, 6
+"""The save falls into a period, with exchanges in flight."""
+EDGE_FILES = {"ring.txt": [[0, 1], [1, 2], [2, 3], [3, 0]], "star.txt": [[0, 1], [0, 2], [0, 3]]}
+PLANS = SPECS | {
+    "one_graph": 'topology = edges("ring.txt")',
+    "two_graphs": 'param file = "star.txt"\nrelax weights for ndim < 2 { topology = edges("ring.txt") }\n'
+    "relax weights { topology = edges(file) }",
+}
+
+
+class Model(nn.Module):
+    """Has an embedding, a thin matrix, a square one and a vector. The first row of each has small gradients."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.table, self.thin, self.square = nn.Embedding(16, 2), nn.Linear(16, 3, bias=False), nn.Linear(16, 16)
+        for parameter in self.parameters():
+            nn.init.zeros_(parameter)
+
+    def forward(self, seed: int) -> torch.Tensor:
+        draw, loss = torch.Generator().manual_seed(seed), torch.zeros(())
+        for parameter in self.parameters():
+            gradient = parameter.detach() + torch.randint(-64, 64, parameter.shape, generator=draw) / 64
+            gradient[0] /= 256
+            loss = loss + (parameter * gradient).sum()
+        return loss
+
+
+class Training:
+    def __init__(self) -> None:
+        self.model = Model()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125)
+        self.relaxed: Any = None
+
+    def attach(self, spec: str, is_exchange: bool = False, **options: Any) -> None:
+        plan = relaxc.compile(spec)
+        self.relaxed = (
+            relaxc.Exchange(plan, self.model) if is_exchange else plan.attach(self.model, self.optimizer, **options)
+        )
+
+    def train(self, steps: range, rank: int) -> torch.Tensor:
+        for step in steps:
+            self.optimizer.zero_grad()
+            self.model(100 * step + rank).backward()
+            if isinstance(self.relaxed, relaxc.Exchange):
+                self.relaxed.all_reduce([parameter.grad for parameter in self.model.parameters()])
+            self.optimizer.step()
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach().clone()
+
+    def end(self) -> None:
+        self.relaxed.close() if isinstance(self.relaxed, relaxc.Exchange) else self.relaxed.detach()
+
+
+def read(file: Path) -> list[dict[str, Any]]:
+    """Return the checkpoint of each rank, with the weights `later` that the uninterrupted run has after MORE steps."""
+    return torch.load(io.BytesIO(lzma.decompress(file.read_bytes())), weights_only=True)
+
+
+def _write_run(rank: int, workers: int, folder: Path, store: str) -> None:
+    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=workers)
+    runs = [(name, name, False) for name in SPECS] + [("two_bits", "exchange", True)]
+    for name, file, is_exchange in (run for run in runs if WORKERS[run[0]] == workers):
+        training = Training()
+        training.attach(SPECS[name], is_exchange)
+        training.train(range(SAVED), rank)
+        parts = {"relaxed": training.relaxed, "model": training.model, "optimizer": training.optimizer}
+        torch.save({key: part.state_dict() for key, part in parts.items()}, buffer := io.BytesIO())
+        saved = torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
+        saved["later"] = training.train(range(SAVED, SAVED + MORE), rank)
+        training.end()
+        dist.all_gather_object(of_ranks := [None] * workers, copy.deepcopy(saved))
+        if rank == 0:
+            torch.save(of_ranks, buffer := io.BytesIO())
+            (folder / f"{file}.pt.xz").write_bytes(lzma.compress(buffer.getvalue()))
+    dist.barrier()
+
+
+def _write_plans(file: Path, scratch: Path) -> None:
+    """Write the plans without binaries, and the specs of the library, since any of them may be the spec of a plan."""
+    for name, edges in EDGE_FILES.items():
+        (scratch / name).write_text("".join(f"{i} {j}\n" for i, j in edges))
+    environment = os.environ | {"CXX": "none", "RELAXC_CACHE": str(scratch / "cache")}
+
+    def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        member.uname = member.gname = ""
+        return member
+
+    with tarfile.open(file, "w:xz") as archive:
+        for name, spec in PLANS.items():
+            command = [sys.executable, "-m", "relaxc", "compile", spec, "-o", name]
+            subprocess.run(command, check=True, capture_output=True, cwd=scratch, env=environment)
+            archive.add(scratch / name, name, filter=anonymous)
+        for spec_file in sorted(Path(relaxc.__file__).parents[1].glob("specs/*.relax")):
+            archive.add(spec_file, f"library/{spec_file.name}", filter=anonymous)
+
+
+if __name__ == "__main__":
+    target = Path(sys.argv[1])
+    target.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as temporary:
+        for count in set(WORKERS.values()):
+            torch.multiprocessing.spawn(_write_run, (count, target, f"{temporary}/store{count}"), count)
+        _write_plans(target / "plans.tar.xz", Path(temporary))
