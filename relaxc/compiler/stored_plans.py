@@ -10,10 +10,11 @@ from dataclasses import replace
 from itertools import islice, product
 from pathlib import Path
 
-from relaxc.base.resources import PLAN_SPEC
+from relaxc.base.resources import PLAN_LISTING, PLAN_SPEC
+from relaxc.build.cache import read_listing
 from relaxc.build.plan_directory import MANIFEST, read_portable
 from relaxc.compiler.spec.identity import graphs_in, words
-from relaxc.compiler.syntax.diagnostics import Source, SpecError
+from relaxc.compiler.syntax.diagnostics import MAX_SPEC_BYTES, Source, SpecError
 from relaxc.errors import BuildError
 from relaxc.plan.manifest import Manifest, encode
 
@@ -23,7 +24,10 @@ MOST_ATTEMPTS = 256
 
 def stored_source(folder: Path, to_manifest: Callable[[Source], Manifest]) -> Source:
     """Return the plan's spec with the plan's own edge files, so that no file of the same name is read."""
-    source = replace(Source.read(folder / PLAN_SPEC), files={})
+    # A stored plan must open, even if its spec is larger than the limit.
+    listing = read_listing(folder, PLAN_LISTING)
+    stored = listing.files[PLAN_SPEC].bytes if listing and PLAN_SPEC in listing.files else 0
+    source = replace(Source.read(folder / PLAN_SPEC, max(stored, MAX_SPEC_BYTES)), files={})
     with suppress(BuildError):  # A spec without edge files needs no manifest.
         files = read_portable(folder).files
         source = replace(source, files=_recovered_files(source, folder, to_manifest) if files is None else files)

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from unittest.mock import patch
@@ -45,6 +46,24 @@ def test_new_copies_the_edge_files(origin: str) -> None:
     assert status(["new", "mine", "--from", origin]) == 0
     shutil.rmtree("specs")
     assert graph_of(relaxc.compile("mine.relax")) == RING
+
+
+def test_a_comment_in_latin_1_does_no_harm_in_a_plan_or_a_copy() -> None:
+    Path("specs/links.txt").write_text("# Zürich\n0 1\n1 2  # Genève\n2 3\n3 0\n", encoding="latin-1")
+    assert status(["compile", "specs/g.relax", "-o", "plan"]) == 0
+    assert status(["new", "mine", "--from", "specs/g.relax"]) == status(["new", "yours", "--from", "./plan"]) == 0
+    for spec in ("specs/g.relax", "./plan", "mine.relax", "yours.relax"):
+        assert graph_of(relaxc.compile(spec)) == RING
+
+
+@pytest.mark.parametrize(
+    ("command", "copy"), [("compile u.relax -o plan", "plan/spec.relax"), ("new mine --from u.relax", "mine.relax")]
+)
+def test_a_copy_is_utf_8_in_any_locale(command: str, copy: str, own_cache: Path) -> None:
+    Path("u.relax").write_text("# Zürich\nrelax gradients\n", encoding="utf-8")
+    ascii_only = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    subprocess.run([sys.executable, "-m", "relaxc", *command.split()], env=ascii_only, check=True)
+    assert Path(copy).read_bytes() == Path("u.relax").read_bytes()
 
 
 def test_new_writes_nothing_if_one_of_its_files_exists() -> None:

@@ -14,6 +14,7 @@ error[RX0201]: no 7bit codec
 
 from __future__ import annotations
 
+import errno
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -22,11 +23,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
+from typing import BinaryIO
 
 from relaxc.errors import RelaxError
 
 MAX_SHOWN = 100
 """At most this many errors, and this many warnings, are reported for one file."""
+MAX_SPEC_BYTES = 100_000
+"""`relaxc run` passes a spec to its workers in an environment variable, which Linux limits to 128 KiB."""
 
 
 @dataclass(frozen=True)
@@ -39,8 +43,9 @@ class Source:
     """The edge files of a plan's spec, by their names in the text. Other specs read them from their folder."""
 
     @classmethod
-    def read(cls, path: Path) -> Source:
-        return cls(str(path), decode(path.read_bytes()))
+    def read(cls, path: Path, limit: int = MAX_SPEC_BYTES) -> Source:
+        with path.open("rb") as file:
+            return cls(str(path), read_text(file, limit))
 
     def position(self, offset: int) -> tuple[int, int]:
         """Line and column of a character offset, both counted from 1."""
@@ -59,9 +64,12 @@ def _lines(text: str) -> list[str]:
     return text.split("\n")
 
 
-def decode(raw: bytes) -> str:
-    """Decode UTF-8 and drop a byte order mark. Invalid bytes become U+FFFD, which the lexer reports."""
-    return raw.decode("utf-8", errors="replace").removeprefix("\ufeff")
+def read_text(file: BinaryIO, limit: int = MAX_SPEC_BYTES, errors: str = "strict") -> str:
+    """Read a user's file as UTF-8. Raises OSError if it has more than `limit` bytes, and UnicodeDecodeError."""
+    raw = file.read(limit + 1)
+    if len(raw) > limit:
+        raise OSError(errno.EFBIG, f"the file is larger than the limit of {limit:,} bytes", file.name)
+    return raw.decode("utf-8-sig", errors)
 
 
 @dataclass(frozen=True)
@@ -325,7 +333,7 @@ def _character_width(character: str) -> int:
 
 def _escaped(character: str) -> str:
     """The character, or `<001B>` for control characters and others that a terminal doesn't print."""
-    if character == "\ufffd" or (unicodedata.category(character)[0] != "C" and character not in "\u2028\u2029"):
+    if unicodedata.category(character)[0] != "C" and character not in "\u2028\u2029":
         return character
     return f"<{ord(character):04X}>"
 

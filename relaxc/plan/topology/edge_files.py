@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from math import fsum, isfinite
 
 from relaxc.plan.topology.registry import TOLERANCE
 
 Edge = tuple[int, int] | tuple[int, int, float]
+
+NUMBER = re.compile(r"\b\d")
+"""Finds a number, also in a mistyped edge such as `0-1`, but not in the name of a column such as `node1`."""
+OTHER_SEPARATOR = re.compile(r';|\d"?\s+"?\d')
+"""Finds a semicolon, or a space between two numbers. A comma in such a line is a decimal comma."""
 
 
 class EdgesError(ValueError):
@@ -46,8 +52,9 @@ def arrows_of_text(text: str) -> tuple[Edge, ...]:
 def _edges_by_line(text: str) -> dict[int, Edge]:
     """Parse edges or arrows, by the number of their line. Raises EdgesError."""
     edges: dict[int, Edge] = {}
-    for line, content in enumerate(text.splitlines(), start=1):
-        if words := content.partition("#")[0].split():
+    for line, commented in enumerate(text.splitlines(), start=1):
+        content = commented.partition("#")[0]
+        if (edges or NUMBER.search(content)) and (words := _words(content)):  # A title or a header has no number.
             edges[line] = _edge(words, line)
     if not edges:
         raise EdgesError(1, "the file has no edge; an edge is a line with two ranks, such as 0 1")
@@ -59,9 +66,15 @@ def _edges_by_line(text: str) -> dict[int, Edge]:
     return edges
 
 
+def _words(content: str) -> list[str]:
+    """Split a line at spaces, and at semicolons or commas. Quotes and empty cells are dropped."""
+    pattern = r'[^\s;"]+' if OTHER_SEPARATOR.search(content) else r'"[^"]*"|[^\s,"]+'
+    return [word for cell in re.findall(pattern, content) for word in cell.strip('"').split()]
+
+
 def _edge(words: list[str], line: int) -> Edge:
     if len(words) not in (2, 3):
-        raise EdgesError(line, f"an edge has two ranks and an optional weight, not {len(words)} words")
+        raise EdgesError(line, f"an edge has two ranks and an optional weight, not {len(words)} words: {words[:5]}")
     i, j = (_rank(word, line) for word in words[:2])
     if i == j:
         raise EdgesError(line, f"worker {i} can't be its own neighbour; its self weight is 1 minus the other weights")
@@ -76,7 +89,7 @@ def _rank(word: str, line: int) -> int:
 
 def _weight(word: str, line: int) -> float:
     try:
-        weight = float(word)
+        weight = float(word.replace(",", "."))
     except ValueError:
         raise EdgesError(line, f"a weight is a number, not {word}") from None
     if not (isfinite(weight) and 0 < weight <= 1):
@@ -92,11 +105,11 @@ def _check_repeated(edges: dict[int, Edge]) -> None:
 
 
 def _check_sums(edges: dict[int, Edge]) -> None:
-    weights: dict[int, list[float]] = defaultdict(list)
+    totals: dict[int, float] = defaultdict(float)
     for line, (i, j, *weight) in edges.items():
         for rank in (i, j):
-            weights[rank] += weight
-            if (total := fsum(weights[rank])) > 1 + TOLERANCE:
+            totals[rank] += sum(weight)
+            if (total := totals[rank]) > 1 + TOLERANCE:
                 raise EdgesError(line, f"the weights of worker {rank} add up to {total:g}, which is more than 1")
 
 
@@ -108,10 +121,10 @@ def _check_repeated_arrows(arrows: dict[int, Edge]) -> None:
 
 
 def _check_fractions(arrows: dict[int, Edge]) -> None:
-    fractions: dict[int, list[float]] = defaultdict(list)
+    totals: dict[int, float] = defaultdict(float)
     for line, (sender, _, *weight) in arrows.items():
-        fractions[sender] += weight
-        if (total := fsum(fractions[sender])) > 1 + TOLERANCE:
+        totals[sender] += sum(weight)
+        if (total := totals[sender]) > 1 + TOLERANCE:
             problem = f"the weights that worker {sender} sends add up to {total:g}, which is more than 1"
             raise EdgesError(line, problem + _hint(arrows))
 

@@ -14,7 +14,7 @@ from pygls.workspace import PositionCodec
 
 from relaxc.base import resources
 from relaxc.compiler.syntax import formatter
-from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Severity, Source, SpecError
+from relaxc.compiler.syntax.diagnostics import MAX_SPEC_BYTES, Diagnostic, Label, Severity, Source, SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.tools.editor.analysis import diagnose, statement_costs
 from relaxc.tools.editor.completion import suggest
@@ -66,7 +66,8 @@ LEGEND = types.SemanticTokensLegend([highlight.value for highlight in Highlight]
 def _read(uri: str) -> tuple[Source, Positions]:
     """The text in the editor. The source has the file's path, since `edges("FILE")` is relative to it."""
     document = server.workspace.get_text_document(uri)
-    return Source(document.path, document.source), Positions(document.source, document.position_codec)
+    text = document.source[: MAX_SPEC_BYTES + 1]  # This is enough for the parser to refuse a longer text.
+    return Source(document.path, text), Positions(text, document.position_codec)
 
 
 # --- diagnostics

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from io import BytesIO
 
 import pytest
 from cases import examples, short_or_full
@@ -12,7 +13,7 @@ from hypothesis import strategies as st
 
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import check
-from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, read_text
 from relaxc.compiler.syntax.parser import parse
 
 
@@ -38,7 +39,10 @@ def test_some_mutants_are_specs() -> None:
 
 
 @settings(max_examples=examples(150), derandomize=True)
-@given(st.lists(st.sampled_from(PIECES), max_size=25).map(" ".join) | st.binary(max_size=60).map(decode))
+@given(
+    st.lists(st.sampled_from(PIECES), max_size=25).map(" ".join)
+    | st.binary(max_size=60).map(lambda raw: raw.decode(errors="replace"))
+)
 def test_random_pieces(text: str) -> None:
     survives(text)
 
@@ -110,7 +114,7 @@ SPEC = "# one\nalgorithm a(k = 1) {\n  step\n  after k { weight *= 0.5 }  # two\
 
 @pytest.mark.parametrize(
     "text",
-    [SPEC.replace("\n", "\r\n"), SPEC.replace("  ", "\t"), decode(b"\xef\xbb\xbf" + SPEC.encode())],
+    [SPEC.replace("\n", "\r\n"), SPEC.replace("  ", "\t"), read_text(BytesIO(b"\xef\xbb\xbf" + SPEC.encode()))],
     ids=["crlf", "tabs", "bom"],
 )
 def test_whitespace_has_no_meaning(text: str) -> None:
@@ -123,7 +127,7 @@ def test_whitespace_has_no_meaning(text: str) -> None:
     [
         (SPEC + "\0", "RX0001"),
         (SPEC + "\ufeff", "RX0001"),
-        (decode(SPEC.encode() + b"\xff"), "RX0001"),
+        (SPEC + "\ufffd", "RX0001"),
         (SPEC.rstrip().removesuffix("a"), "RX0002"),
         (SPEC + "relax", "RX0002"),
         (SPEC + "algorithm b(", "RX0004"),

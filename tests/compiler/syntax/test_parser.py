@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from relaxc.base import checked_files, resources
 from relaxc.compiler import pipeline
 from relaxc.compiler.syntax import parser as module
 from relaxc.compiler.syntax import tree as syntax
-from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, read_text
 from relaxc.compiler.syntax.parser import parse, parse_expression
 
 
@@ -97,7 +98,7 @@ def test_comments_tell_if_code_stands_before_them() -> None:
 
 def test_byte_order_mark_line_ends_and_tabs_are_ignored() -> None:
     plain = tree("relax gradients { delay = 1 }\nrelax weights")
-    assert tree(decode(b"\xef\xbb\xbfrelax gradients\t{ delay = 1 }\r\nrelax weights\r\n")) == plain
+    assert tree(read_text(BytesIO(b"\xef\xbb\xbfrelax gradients\t{ delay = 1 }\r\nrelax weights\r\n"))) == plain
 
 
 @pytest.mark.parametrize(
@@ -113,7 +114,7 @@ def test_byte_order_mark_line_ends_and_tabs_are_ignored() -> None:
         ("param a = 1.2.3", ["RX0005"]),
         ("param a = 7bits", ["RX0005"]),
         ("\0", ["RX0001"]),
-        ("# \ufffd\nrelax gradients", ["RX0001"]),
+        ("relax gradients \ufffd", ["RX0001"]),
         ("param a = \u201cx\u201d", ["RX0001"]),
         ("param a = " + "(" * 1500 + "1" + ")" * 1500, ["RX0007"]),
         ("param a = " + "-" * 5000 + "1", ["RX0007"]),

@@ -24,8 +24,8 @@ def test_rounded_thirds_add_up_to_one():
     [
         ("", 1, "the file has no edge; an edge is a line with two ranks, such as 0 1"),
         ("# nothing\n", 1, "the file has no edge; an edge is a line with two ranks, such as 0 1"),
-        ("0 1\n2", 2, "an edge has two ranks and an optional weight, not 1 words"),
-        ("0 1 0.5 7", 1, "an edge has two ranks and an optional weight, not 4 words"),
+        ("0 1\n2", 2, "an edge has two ranks and an optional weight, not 1 words: ['2']"),
+        ("0 1 0.5 7", 1, "an edge has two ranks and an optional weight, not 4 words: ['0', '1', '0.5', '7']"),
         ("0 1\n\n0 -2", 3, "a rank is an integer from 0, not -2"),
         ("0 1.5", 1, "a rank is an integer from 0, not 1.5"),
         ("0 99999999999999999999", 1, "a rank is an integer from 0, not 99999999999999999999"),

@@ -110,6 +110,17 @@ def place(found: types.Range) -> tuple[int, int, int, int]:
 # --- diagnostics
 
 
+def test_a_text_above_the_limit_gets_one_error_and_is_not_formatted(editor: Editor) -> None:
+    (found,) = editor.open("relax   gradients\n" + "# a comment\n" * 100_000)
+    assert found.code == "RX0007" and "100,000 bytes" in found.message
+    assert editor.format() == []
+    assert len(editor.tokens()) < 5 * 10_000
+
+
+def test_a_no_break_space_is_no_error(editor: Editor) -> None:
+    assert editor.open("relax\xa0gradients\n") == []
+
+
 def test_an_error_appears_with_its_help_and_goes_away(editor: Editor) -> None:
     (error,) = editor.open("# a comment\nrelax gradients { compress = 7bit }\n")
     assert (error.code, error.severity, place(error.range)) == (
