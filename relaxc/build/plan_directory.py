@@ -6,6 +6,7 @@ A plan is written completely or not at all, and read only if all its files are i
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import tempfile
 from collections.abc import Collection, Mapping
@@ -53,11 +54,12 @@ def read_plan(folder: Path) -> Manifest | None:
     Raises BuildError: RX0510 if there is no such folder, RX0511 if it is not a plan, RX0512 if a file is missing or
     damaged.
     """
-    compile_again = f"compile it again with `relaxc compile SPEC -o {folder}`"
+    quoted = shlex.quote(str(folder))
+    compile_again = f"compile it again with `relaxc compile SPEC -o {quoted}`"
     if not folder.exists():
         raise BuildError("RX0510", f"there is no plan {folder}", compile_again)
     if not folder.is_dir():
-        advice = f'if it is a spec, use relaxc.compile("{folder}") or `relaxc compile {folder} -o FOLDER`'
+        advice = f"if it is a spec, use relaxc.compile({str(folder)!r}) or `relaxc compile {quoted} -o FOLDER`"
         raise BuildError("RX0511", f"{folder} is a file, and a plan is a folder", advice)
     if not (folder / LISTING).is_file():
         message = f"{folder} is not a plan: it has no {LISTING}"

@@ -6,6 +6,7 @@ relaxc. 130: interrupted.
 
 from __future__ import annotations
 
+import errno
 import gc
 import importlib
 import os
@@ -58,22 +59,35 @@ def status(arguments: Sequence[str]) -> int:
         _show(error)
         return FAILED
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise Python's flush at exit fails
         return FAILED
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - a bug of relaxc: the user gets one line, and a file to report
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            sys.stderr.write(f"relaxc: can't write {error.filename or 'the output'}: {str(error.strerror).lower()}\n")
+            return FAILED
         sys.stderr.write(f"{write_report(error)}\n")
         return BUG
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command and return its exit status. Errors are raised."""
-    values = parse_arguments(arguments)
-    module, name = values.pop("function").split(":")
-    result: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
-    sys.stdout.flush()
-    return result
+    try:
+        values = parse_arguments(arguments)
+        module, name = values.pop("function").split(":")
+        result: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
+        return result
+    finally:
+        _flush_output()
+
+
+def _flush_output() -> None:
+    """Flush standard output. Raises OSError if its pipe is closed or its disk is full."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise Python's flush at exit fails
+        raise
 
 
 def _show(error: RelaxError) -> None:

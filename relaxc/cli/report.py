@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
+from relaxc.base.output_files import write_output
 from relaxc.base.units import format_seconds
 from relaxc.cli import model_options, spec_commands
 from relaxc.cli.explain import describe_transport
@@ -80,7 +81,7 @@ def _write(*files: tuple[Path, str]) -> None:
             raise UsageError(f"can't write {str(path)!r}: there is no folder {str(path.parent)!r}")
     for path, text in files:
         try:
-            path.write_text(text, encoding="utf-8")
+            write_output(path, text.encode())
         except OSError as error:
             raise spec_commands.unwritable(path, error) from error
 

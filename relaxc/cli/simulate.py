@@ -179,13 +179,14 @@ def _train(program: CheckedProgram, simulation: Simulation, label: str) -> Train
 def _progress(label: str, iterations: int) -> Iterator[Progress]:
     """A progress bar on standard error, if that is a terminal."""
     from rich.console import Console
+    from rich.markup import escape
     from rich.progress import Progress as Bars
     from rich.progress import TimeRemainingColumn
 
     with Bars(
         *Bars.get_default_columns()[:3], TimeRemainingColumn(), console=Console(stderr=True), transient=True
     ) as bars:
-        bar = bars.add_task(label, total=iterations)
+        bar = bars.add_task(escape(label), total=iterations)
         yield lambda done: bars.update(bar, completed=done)
 
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from relaxc.base.output_files import write_output
 from relaxc.base.units import format_seconds
 from relaxc.errors import ModelError, UsageError
 from relaxc.tools.simulate.training import Training
@@ -130,7 +131,7 @@ def check_output(path: Path) -> None:
 def write_curves(path: Path, curves: Sequence[Curve], lines: Sequence[str], title: str) -> None:
     """Write the curves and the conclusions in `lines`. Raises UsageError if `path` can't be written."""
     try:
-        path.write_bytes(encode(path.suffix, curves, lines, title))
+        write_output(path, encode(path.suffix, curves, lines, title))
     except OSError as error:
         raise UsageError(f"can't write {str(path)!r}: {(error.strerror or str(error)).lower()}") from error
 
@@ -185,8 +186,9 @@ def _picture(kind: str, curves: Sequence[Curve], title: str) -> bytes:
         plot.grid(alpha=0.3)
         if all(point.low > 0 for curve in curves for point in curve.points):
             plot.set_yscale("log")
-    axes[0].legend()
-    figure.suptitle(title)
+    legend = axes[0].legend(axes[0].lines, [curve.name for curve in curves])  # By default it would hide `_name`.
+    for text in (figure.suptitle(title), *legend.get_texts()):
+        text.set_parse_math(False)
     out = io.BytesIO()
     figure.savefig(out, format=kind[1:], metadata={"Date": None} if kind == ".svg" else None, dpi=150)
     return out.getvalue()
@@ -196,7 +198,7 @@ def _line(axes: Any, curve: Curve, by_time: bool) -> None:
     points = [p for p in curve.points if math.isfinite(p.mean)]
     scale = (curve.seconds or 0.0) if by_time else 1.0
     xs = [p.iterations * scale for p in points]
-    (drawn,) = axes.plot(xs, [p.mean for p in points], label=curve.name)
+    (drawn,) = axes.plot(xs, [p.mean for p in points])
     if len(curve.trainings) > 1:
         lows, highs = [p.low for p in points], [p.high for p in points]
         axes.fill_between(xs, lows, highs, alpha=0.2, color=drawn.get_color(), linewidth=0)
