@@ -206,10 +206,12 @@ def refuse_settings(
     optimizers: Sequence[torch.optim.Optimizer],
 ) -> None:
     """Raises ModelError if a program ignores a setting of the optimizer (RX0415) or reads a missing one (RX0417)."""
-    for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
-        if body.program is not None:
-            optimizer = optimizers[group.optimizer]
-            settings = optimizer.param_groups[group.group]
+    # Thousands of parameters may share a statement and a group.
+    distinct = dict.fromkeys((b, group.optimizer, group.group) for b, group in zip(bodies, groups, strict=True))
+    for number, optimizer_index, group_index in distinct:
+        if (body := manifest.bodies[number]).program is not None:
+            optimizer = optimizers[optimizer_index]
+            settings = optimizer.param_groups[group_index]
             _refuse_unused(body, body.program, settings)
             _refuse_missing(body, body.program, optimizer, settings)
 

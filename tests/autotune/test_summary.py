@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 import torch
+from full_disk import full_disk
 from log_lines import logged
 
 from relaxc.autotune.bottleneck import Bottleneck, Straggler
@@ -142,6 +143,14 @@ def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.M
     worker.start()
     worker.join()
     assert json.loads(file.read_text())["steps"] == 0
+
+
+def test_a_full_disk_leaves_no_empty_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(REPORT, str(tmp_path / "report.json"))
+    with logged() as lines, full_disk(tmp_path):
+        _write([with_plan(1.0)])
+    assert "No space left on device" in lines[-1]
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_report_that_cannot_be_written_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

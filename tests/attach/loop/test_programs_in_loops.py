@@ -8,6 +8,7 @@ import pickle
 import time
 import weakref
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -17,6 +18,7 @@ from torch import nn
 from waiting import time_out, while_waiting
 
 from relaxc.comm.failure import IDLE_AFTER
+from relaxc.model import training_objects
 
 ATC = "relax with dpsgd_atc"
 AHEAD = "relax with dpsgd"
@@ -181,6 +183,18 @@ def owning(rank: int, workers: int) -> None:
 
 def test_a_program_that_makes_the_update(pool: Pool) -> None:
     pool.run(owning, 2)
+
+
+def checks_of_settings(rank: int, workers: int) -> None:
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(20)))
+    groups = [{"params": model[:10].parameters()}, {"params": model[10:].parameters()}]
+    with patch.object(training_objects, "_refuse_unused", wraps=training_objects._refuse_unused) as check:
+        loops.plan(OWNING).attach(model, torch.optim.SGD(groups, lr=0.1)).detach()
+    assert check.call_count == len(groups)
+
+
+def test_the_settings_are_checked_once_for_each_group(pool: Pool) -> None:
+    pool.run(checks_of_settings, 2)
 
 
 def ignored(rank: int, workers: int, name: str, value: float) -> None:
