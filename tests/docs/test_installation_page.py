@@ -1,4 +1,4 @@
-"""docs/how-to/install.md says what the code does."""
+"""docs/how-to/install.md and docs/reference/environment.md say what the code does."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from folders import ROOT
 from relaxc.base.torch_compat.versions import NEWEST_TORCH, OLDEST_TORCH
 
 PAGE = (ROOT / "docs" / "how-to" / "install.md").read_text()
+VARIABLES = (ROOT / "docs" / "reference" / "environment.md").read_text()
 
 
 def keys_read(tree: ast.AST) -> Iterator[ast.expr]:
@@ -41,7 +42,7 @@ def test_the_page_lists_exactly_the_variables_that_the_code_reads() -> None:
     read = {variable for path in (ROOT / "relaxc").rglob("*.py") for variable in variables_of(path)}
     for path in (*(ROOT / "runtime").rglob("*.*"), *(ROOT / "relaxc").rglob("*.cpp")):
         read.update(re.findall(r'getenv\("(\w+)"', path.read_text()))
-    first_column = re.findall(r"^\| ([^|]+)", PAGE.partition("## Environment variables")[2], re.MULTILINE)
+    first_column = re.findall(r"^\| ([^|]+)", VARIABLES, re.MULTILINE)
     assert set(re.findall(r"`(\w+)`", " ".join(first_column))) == read
 
 

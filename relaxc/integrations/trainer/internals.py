@@ -1,4 +1,4 @@
-"""Wraps the private parts of Trainer that relaxc uses, and rejects a version of transformers that lacks one of them."""
+"""Wraps the private parts of Trainer, which no other file may use, and rejects a transformers that lacks one."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def run(*command: str, cwd: Path, **environment: str) -> str:
 
 @pytest.mark.skipif(not shutil.which("nvim"), reason="no nvim; conda-forge has it")
 def test_neovim_works_with_the_three_lines_of_the_guide(tmp_path: Path) -> None:
-    (lines,) = re.findall(r"```lua\n(.*?)```", (ROOT / "docs" / "how-to" / "install.md").read_text(), re.DOTALL)
+    (lines,) = re.findall(r"```lua\n(.*?)```", (ROOT / "docs" / "how-to" / "editors.md").read_text(), re.DOTALL)
     assert len(lines.splitlines()) == 3
     (tmp_path / "init.lua").write_text(lines)
     (tmp_path / "session.lua").write_text(SESSION)
