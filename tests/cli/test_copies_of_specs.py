@@ -102,3 +102,20 @@ def test_compile_keeps_the_files_of_a_user_in_a_plan(file: str, is_damaged: bool
         Path("plan/relaxc-plan.json").write_text("<<<<<<< HEAD\n")
     assert status(["compile", "allreduce", "-o", "plan"]) != 0
     assert Path("plan", file).read_text() == "weights"
+
+
+def test_a_setting_may_give_a_plan_another_file() -> None:
+    Path("specs/g.relax").write_text('param file = "links.txt"\nrelax weights { topology = edges(file) }\n')
+    assert status(["compile", "specs/g.relax", "-o", "plan"]) == 0
+    assert graph_of(relaxc.compile("./plan", settings={"file": f'"{Path("links.txt").absolute()}"'})) == RING[:3]
+
+
+def test_new_copies_a_spec_with_a_mistake_that_has_no_edge_file() -> None:
+    assert status(["new", "mine", "--from", "relax gradients { compress = 7bit } # no edges(here)"]) == 0
+
+
+@pytest.mark.parametrize("row", ["0,,1", "0;;1", '"0","","1"'])
+def test_an_empty_cell_moves_no_number_into_another_column(row: str) -> None:
+    Path("specs/links.txt").write_text(f"from,to,weight\n{row}\n")
+    with pytest.raises(RelaxError, match=r"line 2 .* is empty"):
+        relaxc.compile("specs/g.relax")

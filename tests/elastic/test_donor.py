@@ -20,7 +20,13 @@ def resumed(iterations: int, checksum: int = 1) -> MemberStatus:
     return MemberStatus(False, [0, 0], iterations, checksum=checksum)
 
 
+def without_key(optimizer_steps: int) -> MemberStatus:
+    return MemberStatus(False, [0, 0], 0, optimizer_steps=optimizer_steps)
+
+
 CASES = {
+    "the newest checkpoint without the plan's state": ([NEW, without_key(20), without_key(40)], 2, [0, 1]),
+    "the checkpoint from which the run has begun": ([member(5, 5, optimizer_steps=45), without_key(40)], 0, [1]),
     "a new run": ([NEW, NEW], 0, []),
     "the latest result": ([member(51, 4), member(50, 5), NEW], 1, [0, 2]),
     "a checkpoint that is ahead": ([member(8, 8), member(8, 8), resumed(1000)], 2, [0, 1]),
@@ -39,6 +45,11 @@ CASES = {
 def test_the_donor_and_its_receivers(case: str) -> None:
     statuses, donor, behind = CASES[case]
     assert choose_donor(statuses)[:2] == (donor, behind)
+
+
+def test_only_a_checkpoint_that_the_run_would_lose_is_refused() -> None:
+    assert not any(choose_donor(statuses).refused is not None for statuses, _, _ in CASES.values())
+    assert choose_donor([member(5, 5, optimizer_steps=5), without_key(40)]).refused == 1
 
 
 def test_random_weights_do_not_heal_the_last_member() -> None:

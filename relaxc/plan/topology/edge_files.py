@@ -14,6 +14,8 @@ NUMBER = re.compile(r"\b\d")
 """Finds a number, also in a mistyped edge such as `0-1`, but not in the name of a column such as `node1`."""
 OTHER_SEPARATOR = re.compile(r';|\d"?\s+"?\d')
 """Finds a semicolon, or a space between two numbers. A comma in such a line is a decimal comma."""
+EMPTY_CELL = re.compile(r'\d"?\s*([,;])[\s"]*\1[^\d]*\d')
+"""Finds an empty cell between two numbers, which would move the second one into another column."""
 
 
 class EdgesError(ValueError):
@@ -54,6 +56,8 @@ def _edges_by_line(text: str) -> dict[int, Edge]:
     edges: dict[int, Edge] = {}
     for line, commented in enumerate(text.splitlines(), start=1):
         content = commented.partition("#")[0]
+        if EMPTY_CELL.search(content):
+            raise EdgesError(line, "a cell between two numbers is empty")
         if (edges or NUMBER.search(content)) and (words := _words(content)):  # A title or a header has no number.
             edges[line] = _edge(words, line)
     if not edges:

@@ -18,7 +18,9 @@ from relaxc.errors import ExchangeError
 NOTHING, WEIGHTS, CHECKPOINT = "loaded nothing", "only changed its weights", "loaded a checkpoint"
 OTHER_WEIGHTS = "the model had other weights when the plan's state was saved"
 STARTS_ANEW = "the plan starts anew from the weights in the model, since %s"
-LOAD_BEFORE_ATTACH = "in elastic training, load the model and the optimizer before attach"
+LOAD_BEFORE_ATTACH = (
+    "in elastic training, load the model and the optimizer before attach, and constrain weights after optimizer.step()"
+)
 
 
 class Loaded(NamedTuple):
@@ -29,6 +31,9 @@ class Loaded(NamedTuple):
     step: int = 0
     """The step of the plan's state, or 0 if the checkpoint lacks it."""
     optimizer_steps: int = 0
+    exchanges: int | None = 0
+    """The gradient exchanges of the plan's state. After DDP's join(), they are equal although the steps differ. They
+    are None for an entry without a state, which a rank saves right after it has joined."""
     problem: str = ""
     """Why the process has no state that fits the plan."""
     remedy: str = ""
@@ -69,7 +74,9 @@ def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
     steps = [each.step if has_steps else each.optimizer_steps for each in loads]
     if ranks is not Ranks.JOINING:
         _refuse_difference(loads, [each.what for each in loads])
-    if ranks in (Ranks.SYNCHRONOUS, Ranks.ATTACHED):
+    exchanges = {each.exchanges for each in loads} - {None}
+    is_same_moment = len(exchanges) == 1 and all(exchanges)
+    if ranks in (Ranks.SYNCHRONOUS, Ranks.ATTACHED) and not is_same_moment:
         _refuse_difference(loads, [f"loaded step {step}" for step in steps])
     reason = next((each.problem for each in loads if each.problem), "")
     # A script may save the model only on rank 0, and torch.distributed.checkpoint may take each parameter from any.

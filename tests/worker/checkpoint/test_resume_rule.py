@@ -128,7 +128,7 @@ OTHER_SPEC = "the state belongs to another spec, `relax "
 OTHER_WEIGHTS = "the model had other weights when the plan's state was saved"
 OTHER_STEPS = ERROR + f"rank 0 has loaded step {OLDER}, and rank 1 has loaded step {SAVED}"
 ONE_RANK = ERROR + "rank 0 has loaded nothing, and rank 1 has loaded a checkpoint"
-AFTER_ATTACH = ERROR + "a member can't go on from other weights or another step that it has loaded after attach"
+AFTER_ATTACH = ERROR + "a member has changed its weights or its step after attach"
 
 FIXED_RANKS = {
     "the same spec": RESUMES,
@@ -191,3 +191,115 @@ def test_each_way_to_load_follows_the_same_rule(pool: Pool, way: str, spec: str,
         assert all(outcome.is_uninterrupted for outcome in outcomes) and ANEW not in texts, texts
     elif expected != NEWEST:
         assert texts.count(expected) == 1, texts
+
+
+# --- scripts that the rule must not refuse
+
+
+def after_uneven_inputs(rank: int, _workers: int) -> str:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=GRADIENTS)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with model.join():
+        for step in range(3 + 2 * rank):
+            loops.step(model, optimizer, rank, step)
+    with logged() as lines:
+        optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        loops.step(model, optimizer, rank, 0)
+    assert model.relaxed.iterations == 6
+    model.detach()
+    return "\n".join(lines)
+
+
+def test_ranks_that_have_joined_early_have_the_same_checkpoint(pool: Pool) -> None:
+    assert "step 5: the plan" in pool.run(after_uneven_inputs, 2)[0]
+
+
+def after_a_skipped_step(rank: int, _workers: int, loads_first: bool) -> None:
+    checkpoint = (run := checkpoints_of(UPDATES, is_exchange=False))[SAVED]
+    for state in checkpoint["optimizer"]["state"].values():
+        state["step"] -= rank
+    script = Script()
+    if loads_first:
+        script.load(checkpoint, with_entry=False)
+    script.attach(UPDATES, is_exchange=False)
+    if not loads_first:
+        script.load(checkpoint, with_entry=False)
+    script.relaxed.load_state_dict(checkpoint["relaxed"])
+    for step in range(SAVED, SAVED + MORE):
+        script.step(rank, step)
+    loops.close(loops.weights(script.model), list(run[SAVED + MORE]["model"].values()), 0.01)
+    script.end()
+
+
+@pytest.mark.parametrize("loads_first", [False, True])
+def test_the_step_of_the_plan_counts_if_a_worker_has_skipped_one(pool: Pool, loads_first: bool) -> None:
+    pool.run(after_a_skipped_step, 2, loads_first)
+
+
+def in_turn(rank: int, workers: int) -> None:
+    run, script = checkpoints_of(GRADIENTS, is_exchange=False), Script()
+    script.attach(GRADIENTS, is_exchange=False, timeout=20)
+    for turn in range(workers):
+        if turn == rank:
+            script.load(run[SAVED], with_entry=False)
+            script.relaxed.load_state_dict(run[SAVED]["relaxed"])
+        dist.barrier()
+    for step in range(SAVED, SAVED + MORE):
+        script.step(rank, step)
+    loops.same(loops.weights(script.model), list(run[SAVED + MORE]["model"].values()))
+    script.end()
+
+
+def test_ranks_with_equal_weights_may_load_one_after_the_other(pool: Pool) -> None:
+    pool.run(in_turn, 2)
+
+
+def swap_weights(rank: int, workers: int) -> None:
+    with same_members(workers) as membership:
+        (script := Script()).attach(UPDATES, is_exchange=False, membership=membership)
+        script.step(rank, 0)
+        own = copy.deepcopy(script.model.state_dict())
+        script.model.load_state_dict(loops.mlp(seed=1).state_dict())
+        with script.relaxed.consensus():
+            pass
+        script.model.load_state_dict(own)
+        script.step(rank, 1)
+        script.model.load_state_dict(own)
+        assert AFTER_ATTACH.removeprefix(ERROR) in loops.refused("RX0606", lambda: script.step(rank, 2))
+        script.end()
+
+
+def test_a_member_may_swap_weights_in_and_out_but_not_keep_them(pool: Pool) -> None:
+    pool.run(swap_weights, 2)
+
+
+# --- loads that call no hook of an optimizer
+
+
+def write_after_attach(rank: int, workers: int, spec: str) -> None:
+    checkpoint, script = checkpoints_of(spec, is_exchange=False)[SAVED], Script()
+    script.load(checkpoint)
+    with patch.object(agreement, "RETURN_TIME", 0), same_members(workers) as membership:
+        script.attach(spec, is_exchange=False, membership=membership)
+        for weight in script.model.state_dict().values():
+            weight.zero_()
+        loops.refused("RX0606", lambda: script.step(rank, 0))
+        script.end()
+
+
+@pytest.mark.parametrize("spec", [GRADIENTS, UPDATES, "relax with local_sgd { period = 4 }"])
+def test_a_member_that_loads_in_place_after_attach_is_refused(pool: Pool, spec: str) -> None:
+    pool.run(write_after_attach, 2, spec)
+
+
+def weights_on_one_rank(rank: int, _workers: int) -> str:
+    (script := Script()).attach(GRADIENTS, is_exchange=False)
+    if rank:
+        script.model.load_state_dict(loops.mlp(seed=1).state_dict())
+    message = loops.refused("RX0606", lambda: script.step(rank, 0))
+    script.end()
+    return message
+
+
+def test_weights_that_only_one_rank_has_loaded_are_refused(pool: Pool) -> None:
+    assert all("rank 1 has only changed its weights" in message for message in pool.run(weights_on_one_rank, 2))
