@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -103,12 +104,13 @@ class CheckedWorker:
 
     def _scales_of_samples(self) -> torch.Tensor:
         """Return a table of the factors by which `equilibrate` multiplies the samples in this exchange."""
-        table = torch.ones(len(self._rows), BLOCK, dtype=torch.float32, device=self._worker.checked.device)
+        table = torch.ones(len(self._rows), BLOCK, dtype=torch.float32, device="cpu")
         for index, row in self._rows.items():
             if (gradient := self._worker.connection.gradients.equilibration.gradients.get(index)) is not None:
                 start = _start_of_sample(elements := gradient.parameter.elements)
-                gradient.multiply(table[row, : elements - start], start)
-        return table.cpu()
+                positions = gradient.parameter.first + np.arange(start, min(start + BLOCK, elements))
+                table[row, : len(positions)] = torch.from_numpy(gradient.scales.of_elements(positions))
+        return table
 
     def _table(self, samples: dict[int, torch.Tensor]) -> torch.Tensor:
         """Return a row for each sampled parameter, on the CPU. A missing gradient counts as zeros."""

@@ -30,10 +30,10 @@ def test_the_means_have_the_bits_of_the_cpu(pool: Pool, hosts: str, way: str) ->
     pool.run(compare_with_cpu, len(hosts), hosts, way)
 
 
-def count(rank: int, _workers: int, spec: str, has_weak_rows: bool) -> gpu.Counts:
+def count(rank: int, _workers: int, spec: str) -> gpu.Counts:
     """Count the step after the first two measurements."""
     model = weak_rows.Weights().to(device := gpu.use_device(rank))
-    given = {"matrix": (weak_rows.gradient(rank, 0) if has_weak_rows else torch.ones(weak_rows.SHAPE)).to(device)}
+    given = {"matrix": weak_rows.gradient(rank, 0).to(device)}
     relaxed = loops.attach(spec, model, transport="gloo")
     for _ in range(3):
         with gpu.counting() as counts:
@@ -46,9 +46,7 @@ def count(rank: int, _workers: int, spec: str, has_weak_rows: bool) -> gpu.Count
 
 
 @gpu.only_mock_gpu
-@pytest.mark.parametrize(("has_weak_rows", "operators"), [(True, 4), (False, 0)])
-def test_between_measurements_only_weak_rows_cost_anything(pool: Pool, has_weak_rows: bool, operators: int) -> None:
-    found, plain = (pool.run(count, 2, spec, has_weak_rows)[0] for spec in (SPEC, WITHOUT_SCALES))
-    assert found.operators == plain.operators + operators
-    for name in ("host_waits", "copies_to_host", "copies_to_device", "launches"):
+def test_between_measurements_the_scales_add_no_call(pool: Pool) -> None:
+    found, plain = (pool.run(count, 2, spec)[0] for spec in (SPEC, WITHOUT_SCALES))
+    for name in ("operators", "host_waits", "copies_to_host", "copies_to_device", "launches"):
         assert getattr(found, name) == getattr(plain, name), name

@@ -73,7 +73,7 @@ def by_routes() -> list[BlockKernel]:
         kernels = gather_kernels("mix", "none", has_decode_check=True)
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
     kernels = [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
-    return kernels + _capped() + fitted_kernels()
+    return kernels + _capped() + _scaled() + fitted_kernels()
 
 
 def _capped() -> list[BlockKernel]:
@@ -82,6 +82,16 @@ def _capped() -> list[BlockKernel]:
     made = [(codec, ROUTES[turn], DTYPES[(n + turn) % 4]) for n, codec in enumerate(capped) for turn in range(2)]
     return [
         build_kernel(_symbol("capped", n, c, k.name, d), c, k, d, is_capped=True) for n, (c, k, d) in enumerate(made)
+    ]
+
+
+def _scaled() -> list[BlockKernel]:
+    """The kernels that apply the scales of `equilibrate`, for short and long blocks and for a whole tensor."""
+    scaled = (codecs.absmax(3, 7), codecs.minmax(4, 4096), per_tensor(codecs.minmax(4)), codecs.fitted(2.5))
+    steps = (ROUTES[0], ROUTES[2], MEAN)
+    made = [(codec, step, DTYPES[(n + turn) % 4]) for n, codec in enumerate(scaled) for turn, step in enumerate(steps)]
+    return [
+        build_kernel(_symbol("scaled", n, c, k.name, d), c, k, d, has_scales=True) for n, (c, k, d) in enumerate(made)
     ]
 
 

@@ -23,6 +23,7 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, TypedOperand
 from relaxc.compiler.ir.program import Codec, Read, SendField
 from relaxc.compiler.numerics.codecs import encode
+from relaxc.plan.equilibration import LARGEST_EXPONENT, Stack, stack_operand
 from relaxc.plan.manifest import LaunchPlan
 from relaxc.plan.message_layout import Field, Layout
 
@@ -96,10 +97,11 @@ def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths |
     real = kernel_calls.real_of(kernel.dtype)
     parts = []
     for place, (n, kind) in enumerate(lengths or rotated(kernel, seed)):
-        held = [_memory(kernel, o, kind, n, rng) for o in kernel.operands]
         first = (place % 3) * (kernel.block or 0) + (2**32 // (kernel.block or 1) * (kernel.block or 0)) * (
             place % 4 == 1
         )
+        scales = _scales(n, first, rng) if any(o.type == "stack" for o in kernel.operands) else {}
+        held = [scales[o.type] if o.type in scales else _memory(kernel, o, kind, n, rng) for o in kernel.operands]
         parts.append(Part(held, n, first, place))
     senders = {"none": 0, "one": 1, "many": WORKERS}[kernel.inputs]
     kinds = [kind for _, kind in lengths] if lengths else [None] * len(parts)
@@ -114,6 +116,15 @@ def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths |
     return KernelInputs(
         parts, messages, _size(kernel, launch, parts), weights, [float(x) for x in rng.random(16)], near
     )
+
+
+def _scales(n: int, first: int, rng: np.random.Generator) -> dict[str, Array]:
+    """The operands of `equilibrate` by their types. The `n` elements begin anywhere in the first of some matrices."""
+    rows, columns = int(rng.choice([1, 2, 17])), int(rng.choice([1, 3, 4, 50, 5000]))
+    skipped = int(rng.integers(rows * columns))
+    stack = Stack(max(1, -(-(skipped + n) // (rows * columns))), rows, columns)
+    factors = np.exp2(rng.integers(LARGEST_EXPONENT + 1, size=stack.norms)).astype(np.float32)
+    return {"stack": np.array(stack_operand(stack, skipped - first)), "lines": to_bits(factors, "bf16")}
 
 
 def _memory(kernel: BlockKernel, operand: TypedOperand, kind: str, n: int, rng: np.random.Generator) -> Array:

@@ -68,10 +68,12 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, number: 
 
 
 def of_each_kind() -> Weights:
-    """Return a model with each dtype and each layout, and with parameters that get no scales."""
+    """Return a model with each dtype and each layout, with two parameters whose matrices have the same shape,
+    and with a vector, which gets no scales."""
     model = Weights(
         matrix=torch.zeros(SHAPE),
         experts=torch.zeros(3, 40, 48),
+        like_an_expert=torch.zeros(40, 48),
         channels_last=torch.zeros(24, 8, 3, 3).to(memory_format=torch.channels_last),
         conv1d=torch.zeros(6, 8, 5),
         short_rows=torch.zeros(40, 8),

@@ -8,6 +8,7 @@ shorter block of a segment, and kernels whose block is a whole segment.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from types import MappingProxyType
 
 from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, BlockKernel, Costs, Loop, Section, Store, Value, choose_scratch
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, sections, template
@@ -38,7 +39,11 @@ def emit_kernels(kernels: Sequence[BlockKernel]) -> str:
 
 
 def scratch(section: Section) -> frozenset[int]:
-    return choose_scratch(section, COSTS)
+    """Return the values that are kept in scratch. These include a gradient times its scales, since a loop that reads
+    scales goes row by row, which would change the order of a sum."""
+    values = section.values
+    scaled = [n for n, v in enumerate(values) if v.op == "mul" and values[v.arguments[1]].op == "column_scale"]
+    return choose_scratch(section, COSTS, kept=scaled)
 
 
 def uses_wide_vectors(operations: Sequence[str]) -> bool:
@@ -127,6 +132,7 @@ class _KernelView(KernelView):
     `top` and of `fitted` go through scratch, and are packed, unpacked or converted for the whole block. So are operands
     of f16."""
 
+    line_scales = MappingProxyType({"row_scale": "row_scale", "column_scale": "column_scales[i - part]"})
     near = "near[i]"
     converts_f16_arrays = True
 

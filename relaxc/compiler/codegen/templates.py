@@ -22,8 +22,10 @@ from jinja2.bccache import Bucket
 from relaxc.base import checked_files, resources
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
 from relaxc.compiler.codegen.kernel_ir import (
+    LINE_SCALES,
     SCALAR_TYPES,
     BlockKernel,
+    Loop,
     LoopNest,
     OperandType,
     Section,
@@ -37,8 +39,9 @@ from relaxc.plan.message_layout import Field
 from relaxc.version import __version__
 
 C_TYPES = {"f32": "float", "f64": "double", "f16": "uint16_t", "bf16": "uint16_t", "f8": "uint8_t"}
-CALLS = frozenset({*PLAIN.values(), "divide", "power", "power_of_two", "finite", "guard"})
-"""Operations that are written as calls of relaxrt/arithmetic.h, unless a template has an operator for them."""
+SCALE_TYPES = {OperandType.STACK: "relaxrt::stack", OperandType.LINES: C_TYPES["bf16"]}
+CALLS = frozenset({*PLAIN.values(), "divide", "power", "power_of_two", "finite", "guard", "reciprocal"})
+"""Operations that are written as calls of relaxrt/, unless a template has an operator for them."""
 NOT_IN_COMMENTS = r"[^ -~]|[\\?]"
 
 
@@ -154,7 +157,7 @@ class Array:
 
     @property
     def type(self) -> str:
-        return C_TYPES[self.kind]
+        return SCALE_TYPES.get(self.operand.type, C_TYPES[self.kind])
 
     @property
     def is_scalar(self) -> bool:
@@ -185,6 +188,9 @@ class SectionView:
         self.from_scratch = self.nest.from_scratch
         self._integral = integral(section.values)
 
+    def reads_scales(self, loop: Loop) -> bool:
+        return any(self.values[n].op in LINE_SCALES for n in loop.values)
+
     def is_integral(self, value: Value) -> str:
         """Whether the argument of `value` has no fraction, as a C++ literal."""
         return "true" if value.arguments[0] in self._integral else "false"
@@ -212,6 +218,8 @@ class KernelView:
         )
         self.references = [self.arrays[int(v.detail or 0)] for v in self.values if v.op == "near"][:1]
         """The operand that is the decode reference, if a message can have a reference of its own instead."""
+        self.scales = [a for a in self.arrays if a.operand.type in SCALE_TYPES]
+        """The two operands of `equilibrate`, or none."""
         has_check = any(s.target == "failed_check" for s in kernel.main.stores)
         self.counts_blocks = bool(self.references) or has_check
         self.first_total = literal(_first_total(kernel.gather), kernel.real)

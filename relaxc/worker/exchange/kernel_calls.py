@@ -20,6 +20,7 @@ import torch
 from relaxc.build import native
 from relaxc.model.training_objects import optimizer_state
 from relaxc.plan.enums import ActionKind, OperandKind
+from relaxc.plan.equilibration import FACTORS, STACK
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import (
     GRAD,
@@ -113,6 +114,8 @@ class BoundBucket:
     """The compression errors of each compressed transfer that has been bound, by the transfer's index."""
     optimizer_states: dict[tuple[Operand, int], torch.Tensor] = field(default_factory=dict)
     """The optimizer's states that have been bound, by operand and parameter. See `for_kernel`."""
+    scales: dict[tuple[Operand, int], torch.Tensor] = field(default_factory=dict)
+    """The operands of `equilibrate`, by operand and parameter. `Equilibration` adds them."""
 
     @cached_property
     def index(self) -> int:
@@ -314,6 +317,8 @@ def route_kernel_call(
     def bind(operand: Operand, range: Range) -> native.Operand:
         if operand.kind == OperandKind.CODEC:
             return bucket.codec_state_operand(operand.name, index, range)
+        if operand in (STACK, FACTORS):
+            return native.Operand("buffer", bucket.scales[operand, range.parameter], 0)
         if operand == RESIDUAL:
             return bucket.buffer_operand(
                 residual.owner if kernel.owner else residual.worker, range.parameter, range.first

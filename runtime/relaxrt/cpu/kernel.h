@@ -13,6 +13,7 @@
 #include "relaxrt/cpu/top_k.h"
 #include "relaxrt/dither.h"
 #include "relaxrt/quantize.h"
+#include "relaxrt/scales.h"
 
 namespace relaxrt {
 

@@ -6,6 +6,7 @@
 #include "relaxrt/cuda/fitted.h"
 #include "relaxrt/cuda/pack.h"
 #include "relaxrt/cuda/reduce.h"
+#include "relaxrt/cuda/scales.h"
 #include "relaxrt/cuda/segment.h"
 #include "relaxrt/cuda/top_k.h"
 #include "relaxrt/dither.h"
