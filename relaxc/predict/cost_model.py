@@ -28,12 +28,13 @@ LATENCIES = 2
 """The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
 FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second."""
-CPU_KERNEL_SECONDS = 5e-9
+CPU_KERNEL_SECONDS = 5.3e-9
 """The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
-average the owner's chunk, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
-GPU_KERNEL_SECONDS = 5e-11
+average the owner's chunk, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns. The scales of
+`equilibrate` add 0.3 ns, with their share of the steps that measure the norms."""
+GPU_KERNEL_SECONDS = 5.5e-11
 """The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
-their instructions, about 900 for each element, and not by memory bandwidth."""
+their instructions, about 900 for each element, and not by memory bandwidth. The scales add a tenth."""
 GPU_LOCAL_STEP_SECONDS = 1e-10
 """The estimated seconds per element of a local step on a GPU. Its kernels read and write the weights and states."""
 

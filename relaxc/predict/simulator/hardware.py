@@ -30,6 +30,10 @@ from relaxc.predict.simulator.timeline import Activity
 SAME_TIME = 1e-12
 """Seconds. Times with a smaller difference count as equal, because of rounding."""
 
+SCALING_BYTES = 1.5
+"""For each element, the scales of `equilibrate` cost as much as this many bytes, both when a kernel reads the gradient
+and when one writes its mean. This includes a share of the steps that measure the norms."""
+
 CORES = 2
 """The cores of a worker, unless they are known: one for the training loop and one for the exchange."""
 
@@ -188,13 +192,16 @@ class KernelCosts:
         factor = self.processor.fitted_slowdown if any(f.wire.kind == "fitted" for f in codec.layout.fields) else 1
         return self.processor.kernel.at(factor * elements * _bytes_of_an_element(codec.layout))
 
-    def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
+    def route_kernel(self, kernel: Kernel, exchange: ExchangePlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""
-        cost = self.coding(codec, elements)
+        assert exchange.codec is not None
+        cost = self.coding(exchange.codec, elements)
+        has_scales = exchange.equilibration_threshold and (kernel.reads_tensor or kernel.decodes)
+        scaling = SCALING_BYTES * elements * self.processor.kernel.seconds_per_byte if has_scales else 0.0
         decode = cost * (min(inputs, 1) if kernel.checks else inputs)
         if kernel.decodes or kernel.checks:
-            return KernelCost(decode, 0.0)
-        return KernelCost(decode, cost + (self.elementwise(elements, 2) if kernel.residual else 0.0))
+            return KernelCost(decode + scaling, 0.0)
+        return KernelCost(decode, cost + scaling + (self.elementwise(elements, 2) if kernel.residual else 0.0))
 
     def elementwise(self, elements: int, operands: int, real_bytes: int = 4) -> float:
         """The cost of elementwise operations, which read or write each operand once."""
@@ -476,10 +483,9 @@ class _Execution:
                     yield self._links.receive(run, shared.into)
 
     def _kernels(self, queued: QueuedPiece, actions: Iterable[Action]) -> Thread:
-        codec = None if queued.exchange is None else queued.exchange.codec
         for action in actions:
-            if action.kernel is not None and codec is not None:
+            if action.kernel is not None and queued.exchange is not None:
                 elements = sum(r.elements for r in action.ranges)
-                cost = self._costs.route_kernel(action.kernel, codec, elements, len(action.inputs))
+                cost = self._costs.route_kernel(action.kernel, queued.exchange, elements, len(action.inputs))
                 yield Compute(cost.decode, "decode", action.kernel.label, queued.bucket)
                 yield Compute(cost.encode, "encode", action.kernel.label, queued.bucket)

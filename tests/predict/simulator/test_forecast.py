@@ -212,6 +212,13 @@ def test_with_one_core_codecs_and_computation_take_turns() -> None:
     assert one.iteration == near(3.0 + 3 * 6 * MILLION * 1e-8), "one message is encoded, and two are decoded"
 
 
+def test_the_scales_take_time_when_the_gradient_is_read_and_when_its_mean_is_written() -> None:
+    profile, costly = profile_of([MILLION], ready=[1.0]), replace(FREE, kernel=LinearCost(0.0, 1e-8))
+    manifests = (manifest_of(f"relax gradients {{ compress = 8bit, equilibrate = {gap} }}") for gap in (2, "none"))
+    scaled, plain = (predict(each, profile, network_with(0.0), 4, costly, 1).iteration for each in manifests)
+    assert scaled - plain == near(2 * hardware.SCALING_BYTES * MILLION * 1e-8)
+
+
 def test_messages_need_time_of_a_core() -> None:
     """The delayed exchange overlaps with computation, but copying its messages needs the only core."""
     manifest, profile = (
