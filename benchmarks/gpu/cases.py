@@ -6,11 +6,13 @@ from typing import NamedTuple
 from benchmarks.gpu.recording import HOSTS
 from benchmarks.gpu.replay.rates import A100, H100, RTX_4090, Cluster
 from benchmarks.support.identity import AUTOMATIC
+from relaxc.plan.equilibration import PERIOD
 
 RING = "compress=8bit, topology=ring, delay=2"
 MODEL_NAMES = {"gpt2": "GPT-2", "resnet50": "ResNet-50", "llama1b": "Llama-1B", "llama8b": "Llama-8B"}
 LONG_LATENCY = 0.025
 MIN_STEPS = 4
+DEFAULT_PLANS = ("four_bits", "three_bits", "two_bits")
 
 
 class Method(NamedTuple):
@@ -35,7 +37,12 @@ class Method(NamedTuple):
     @property
     def measured_steps(self) -> int:
         """The number of steps that count: whole periods, and at least MIN_STEPS."""
-        return self.period * math.ceil(MIN_STEPS / self.period)
+        return PERIOD if self.measures_norms else self.period * math.ceil(MIN_STEPS / self.period)
+
+    @property
+    def measures_norms(self) -> bool:
+        """Whether one step in PERIOD measures the norms of all matrices."""
+        return self.spec in DEFAULT_PLANS
 
     @property
     def is_sharded(self) -> bool:
@@ -49,7 +56,7 @@ METHODS = {
     "powersgd_hook": Method("DDP's PowerSGD hook", "powersgd_hook"),
     "before_switch": Method("automatic mode before a switch", "relaxc", is_automatic=True),
     "automatic": Method("automatic mode with `two_bits`", "relaxc", "two_bits", is_automatic=True),
-    **{spec: Method(f"`{spec}`", "relaxc", spec) for spec in ("four_bits", "three_bits", "two_bits", "low_rank")},
+    **{spec: Method(f"`{spec}`", "relaxc", spec) for spec in (*DEFAULT_PLANS, "low_rank")},
     "late_updates": Method("`late_updates`", "relaxc", "late_updates", period=2),
     "late_updates_nccl": Method("`late_updates` over NCCL", "relaxc", "late_updates", period=2, transport="nccl"),
     "late_signs": Method("`late_signs`", "relaxc", "late_signs", period=4),

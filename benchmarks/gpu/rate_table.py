@@ -19,6 +19,7 @@ def microseconds(*seconds: float) -> str:
 
 
 COMMON = {
+    "a kernel applies the scales of an element": f"{100 * rates.SCALING:g} % of the time to decode it",
     "a QR; each column; each element": microseconds(rates.QR_CALL, rates.QR_COLUMN, rates.QR_ELEMENT),
     "a batch of Cholesky factorizations or solves; each column": microseconds(rates.SOLVER_CALL, rates.SOLVER_COLUMN),
     "the arithmetic of such a batch": f"{rates.SOLVER_SLOWDOWN} times as slow as a product",

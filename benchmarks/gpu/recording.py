@@ -43,6 +43,7 @@ class Kernel(NamedTuple):
     bytes_per_element: int
     is_fitted: bool
     encodes: bool
+    has_scales: bool = False
 
 
 @dataclass(frozen=True)

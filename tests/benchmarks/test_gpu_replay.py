@@ -13,6 +13,7 @@ from benchmarks.gpu.cases import Case, clusters_of
 from benchmarks.gpu.recording import Kernel, Recording
 from benchmarks.gpu.replay import rates
 from benchmarks.gpu.replay.counts import Counts, count
+from benchmarks.gpu.replay.kernel_times import kernel_seconds
 from benchmarks.gpu.replay.timeline import estimate
 from benchmarks.gpu.replay.traffic import SENDS, nccl_traffic
 from benchmarks.support.results import Results
@@ -78,6 +79,12 @@ def test_each_nccl_group_pays_the_latency_and_gloo_pays_it_once() -> None:
 @pytest.mark.parametrize(("loopback", "sending"), [(0, 1), (2, 15 * GB / rates.GLOO)])
 def test_only_bytes_that_gloo_has_forwarded_grow_with_the_followers(loopback: int, sending: float) -> None:
     assert seconds(recording_of(HALF, *gloo_send(0, 1, loopback), "note gloo_wait -1 -1"), gpus=8) == 5 + sending
+
+
+def test_the_scales_of_an_element_take_a_part_of_the_time_to_decode_it() -> None:
+    card = rates.RTX_4090
+    plain, scaled = (kernel_seconds(Kernel(1000, 1, True, False, has), 1e6, 1, card) for has in (False, True))
+    assert scaled - plain == pytest.approx(1e9 * rates.SCALING * card.decode)
 
 
 def test_host_slices_divide_the_kernels_and_share_the_link() -> None:

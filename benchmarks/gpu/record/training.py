@@ -10,13 +10,14 @@ from pathlib import Path
 from unittest.mock import patch
 
 import gpu
+import numpy as np
 import torch
 import torch.distributed as dist
 from pool import Pool
 from simulated_link import simulated_link
 
 import relaxc
-from benchmarks.gpu.cases import LONG_LATENCY, METHODS, Case
+from benchmarks.gpu.cases import LONG_LATENCY, METHODS, MIN_STEPS, Case
 from benchmarks.gpu.record.engine_notes import note_engines
 from benchmarks.gpu.record.models import Model
 from benchmarks.gpu.record.wrappers import WRAPPERS
@@ -27,6 +28,7 @@ from relaxc.base.run_environment import ATTACH, SPEC
 from relaxc.build.kernels import CUDA_KERNEL, Targets
 from relaxc.compiler.driver import compile_plan
 from relaxc.compiler.pipeline import read_spec
+from relaxc.plan.equilibration import PERIOD
 
 FIRST_STEPS = 2
 """The steps before the log begins. They allocate memory and rebuild DDP's buckets."""
@@ -64,7 +66,8 @@ def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
         launch = launches[source["symbol"]]
         accesses = set(re.findall(r"(load|store)_elements<(\w+)>\((\w+)", source[0]))
         size = sum(TYPE_BYTES[kind] for _, kind, _ in accesses)
-        kernels[launch.symbol] = Kernel(launch.per_block or 1, size, "fitted::" in source[0], launch.encodes)
+        is_fitted, has_scales = "fitted::" in source[0], "read_scales(" in source[0]
+        kernels[launch.symbol] = Kernel(launch.per_block or 1, size, is_fitted, launch.encodes, has_scales)
     return kernels
 
 
@@ -88,7 +91,14 @@ def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
         make_step = partial(step, wrapped, optimizer, torch.zeros((), device="cuda"))
         if plan and method.is_automatic:
             train_until_plan_is_kept(make_step)
-        return log_of(make_step, method.period + method.measured_steps)
+        for _ in range(FIRST_STEPS):
+            make_step()
+        gpu.take_log()
+        log = log_of(make_step, method.period)
+        log += log_with_norms(make_step) if method.measures_norms else log_of(make_step, method.measured_steps)
+        dist.barrier(device_ids=[dist.get_rank()])
+        torch.cuda.synchronize()
+        return log
 
 
 def parameter_groups(model: Model) -> list[dict[str, object]]:
@@ -108,15 +118,19 @@ def step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, zero: torch.T
 
 
 def log_of(make_step: Callable[[], None], steps: int) -> str:
-    for _ in range(FIRST_STEPS):
-        make_step()
-    gpu.take_log()
     for _ in range(steps):
         make_step()
-    log = gpu.take_log()
-    dist.barrier(device_ids=[dist.get_rank()])
-    torch.cuda.synchronize()
-    return log
+    return gpu.take_log()
+
+
+def log_with_norms(make_step: Callable[[], None]) -> str:
+    """Return a log of PERIOD steps. The last one changes all scales. The others are alike, so they are copies."""
+    log = log_of(make_step, MIN_STEPS) * ((PERIOD - 1) // MIN_STEPS)
+    with (
+        patch("relaxc.worker.exchange.equilibration.measures_norms", return_value=True),
+        patch("relaxc.plan.scales.Scales.update", lambda _, norms: np.ones(norms.shape, bool)),
+    ):
+        return log + log_of(make_step, 1)
 
 
 def prepare_relaxc(case: Case, model: Model, plan: Path | None) -> None:

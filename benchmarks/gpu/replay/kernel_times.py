@@ -49,5 +49,6 @@ def arithmetic_seconds(name: str, shapes: Sequence[list[int]], card: rates.Card)
 def kernel_seconds(kernel: Kernel, blocks: float, decoded_messages: int, card: rates.Card) -> float:
     elements = blocks * kernel.block_elements
     per_element = kernel.encodes * card.encode + decoded_messages * card.decode if kernel.is_fitted else 0.0
+    per_element += kernel.has_scales * rates.SCALING * card.decode
     coding = max(elements, rates.FILLING_ELEMENTS) * per_element
     return rates.SMALLEST_KERNEL + max(coding, elements * kernel.bytes_per_element / card.memory)

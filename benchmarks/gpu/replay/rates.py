@@ -16,6 +16,8 @@ BEFORE_KERNEL, BEFORE_EVENT = 25e-6, 6e-6
 SMALLEST_KERNEL = 3e-6
 FILLING_ELEMENTS = 1e6
 """A kernel of `fitted` gets no faster with fewer elements, since they don't fill the card."""
+SCALING = 0.1
+"""The time for the scales of an element, as a fraction of the time to decode it, from the number of instructions."""
 QR_CALL, QR_COLUMN, QR_ELEMENT = 60e-6, 3e-6, 0.8e-9
 """Derived from published times of cuSOLVER: 0.26 ms for 512 x 64, and 32 ms for 4096 x 4096."""
 SOLVER_CALL, SOLVER_COLUMN, SOLVER_SLOWDOWN = 50e-6, 2e-6, 10
