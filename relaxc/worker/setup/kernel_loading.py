@@ -24,6 +24,7 @@ from relaxc.comm.failure import first_line
 from relaxc.errors import BuildError, ModelError
 from relaxc.model.parameters import ModelParameters
 from relaxc.plan.enums import OperandKind
+from relaxc.plan.equilibration import STACK, Stack, stack_operand
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import BodyPlan, KernelPlan, LaunchPlan, Manifest
 from relaxc.plan.message_layout import FLOAT_BYTES, LARGE_FOR_THREAD_BLOCK, Field
@@ -40,6 +41,8 @@ REST = 37
 """A kernel gets one codec block, or at most LONGEST_BLOCK elements of it, and REST further elements."""
 TENSOR_BLOCK = 1024
 """The block size that is tested for a codec `per tensor`."""
+MATRIX = Stack(1, 5, 7)
+"""A kernel with the scales of `equilibrate` takes its elements for several such matrices."""
 SCALARS = 256
 """The number of CPU scalars that a kernel gets. No kernel reads more."""
 NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)
@@ -185,6 +188,9 @@ class _Kernel:
         random = np.random.default_rng(seed)
         room = 8 * self.elements  # enough for any type
         operands = [_numbers(random, room, o.kind not in NOT_NEGATIVE).to(device) for o in self.plan.operands]
+        if STACK in self.plan.operands:
+            sizes = torch.tensor(stack_operand(MATRIX, 0), device=device)
+            operands[self.plan.operands.index(STACK)] = sizes.view(torch.uint8)
         output = torch.zeros(2 * room * max(len(self.launch.fields), 1), dtype=torch.uint8, device=device)
         segment = native.Segment(1, 0, self.elements, [native.Operand("buffer", operand) for operand in operands])
         messages = [message.to(device) for message in inputs]
