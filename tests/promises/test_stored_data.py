@@ -7,7 +7,8 @@ import shutil
 import subprocess
 import sys
 import tarfile
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -26,17 +27,19 @@ import relaxc
 from relaxc.cli.main import status
 from relaxc.compiler import pipeline
 from relaxc.elastic import agreement
+from relaxc.plan.equilibration import PERIOD
 
 STORED = Path(__file__).with_name("stored")
 RELEASES = sorted(folder.name for folder in STORED.iterdir())
 NOT_REPEATABLE = {"asynchronous", "low_rank"}
 """Their results depend on the timing, or on the processor's matrix products."""
-RETUNED: dict[str, set[str]] = {}
+RETUNED = {"0.10.0": {"two_bits", "late_updates"}}
 """By release, the runs whose specs compute something else today. Their states must arrive, but they go on differently."""
 
 
-def resume(rank: int, workers: int, file: Path, name: str, way: str) -> tuple[dict[str, Any], torch.Tensor, str]:
-    """Return the plan's state right after the load, the weights MORE steps later, and the log."""
+@contextmanager
+def resumed(rank: int, workers: int, file: Path, name: str, way: str) -> Iterator[tuple[Training, list[str]]]:
+    """Yield a training that has loaded the file, and its log."""
     saved, training = read(file)[rank], Training()
     training.model.load_state_dict(saved["model"])
     if way in ("optimizer", "member"):
@@ -48,14 +51,18 @@ def resume(rank: int, workers: int, file: Path, name: str, way: str) -> tuple[di
             options["membership"] = stack.enter_context(same_members(workers))
         training.attach(SPECS[name], way == "exchange", **options)
         if way in ("state_dict", "exchange"):
-            training.model.load_state_dict(saved["model"])
+            training.model.load_state_dict(saved["model"])  # attach has given all ranks the weights of rank 0
             training.relaxed.load_state_dict(saved["relaxed"])
-        elif way == "optimizer":  # attach has given all ranks the weights of rank 0
+        else:
             assert training.relaxed.iterations == SAVED
-        state = training.relaxed.state_dict()
-        later = training.train(range(SAVED, SAVED + MORE), rank)
+        yield training, lines
         training.end()
-    return state, later, "\n".join(lines)
+
+
+def resume(rank: int, workers: int, file: Path, name: str, way: str) -> tuple[dict[str, Any], torch.Tensor, str]:
+    """Return the plan's state right after the load, the weights MORE steps later, and the log."""
+    with resumed(rank, workers, file, name, way) as (training, lines):
+        return training.relaxed.state_dict(), training.train(range(SAVED, SAVED + MORE), rank), "\n".join(lines)
 
 
 def values_of(state: dict[str, Any], kinds: tuple[str, ...]) -> dict[str, Any]:
@@ -88,6 +95,27 @@ def test_an_elastic_run_resumes_from_a_stored_run(pool: Pool, release: str, name
     shared = values_of(read(file)[0]["optimizer"]["relaxc"]["state"]["shared"], ("state/",))
     for state, _, _ in results:
         assert shared.items() <= {key.rpartition("/")[0]: v for key, v in values_of(state, ("state/",)).items()}.items()
+
+
+@pytest.mark.parametrize("way", ["optimizer", "state_dict", "member"])
+def test_the_scales_of_0_10_0_stay_and_the_missing_ones_are_measured(pool: Pool, way: str) -> None:
+    """That release has scaled both sides of `square`, the 3 rows of `thin`, and nothing of the embedding `table`."""
+    file = STORED / "0.10.0" / "two_bits.pt.xz"
+    saved = read(file)[0]["optimizer"]["relaxc"]["state"]["shared"]
+    for before, after in pool.run(scales_after_resume, WORKERS["two_bits"], file, way):
+        assert before["square"] == saved["scales/grad/square.weight"].view(2, -1)[0].tolist()
+        assert before["thin"] == [*saved["scales/grad/thin.weight"][:3].tolist(), *[0] * 16] and before["thin"][0]
+        assert not any(before["table"]) and after["table"][0]
+
+
+def scales_after_resume(rank: int, workers: int, file: Path, way: str) -> list[dict[str, list[int]]]:
+    """Return the exponents of the scales after the load, and after the next measurement."""
+    with resumed(rank, workers, file, "two_bits", way) as (training, _):
+        states = [training.relaxed.state_dict()]
+        training.train(range(SAVED, SAVED + PERIOD), rank)
+        states.append(training.relaxed.state_dict())
+    found = [{key: v.view(2, -1)[0].tolist() for key, v in each.items() if "scales/" in key} for each in states]
+    return [{re.split("[/.]", key)[2]: value for key, value in each.items()} for each in found]
 
 
 @pytest.fixture(params=RELEASES)

@@ -39,9 +39,20 @@ def fit_state(state: State, connection: Connection) -> State:
 
 
 def fitting_scales(values: Mapping[str, Any], connection: Connection) -> dict[str, torch.Tensor]:
-    """Return the saved scales that fit this plan. After a retuning, the plan measures the others again."""
-    own = connection.gradients.equilibration.state()
-    return {key: values[key] for key, scales in own.items() if key in values and len(values[key]) == len(scales)}
+    """Return the saved scales that fit this plan. After a retuning, the plan measures the others again.
+
+    In format 7, a thin matrix has only the scales of its shorter side. They stay, since its residuals are scaled too.
+    """
+    equilibration, fitting = connection.gradients.equilibration, {}
+    stacks = [each.scales.stack for each in equilibration.gradients.values()]
+    for (key, own), (_, rows, columns) in zip(equilibration.state().items(), stacks, strict=True):
+        saved = values.get(key, ())
+        if len(saved) == len(own):
+            fitting[key] = saved
+        elif len(saved) == 2 * min(rows, columns):
+            own.view(2, -1)[:, slice(rows) if rows < columns else slice(rows, None)] = saved.view(2, -1)
+            fitting[key] = own
+    return fitting
 
 
 def _fit_to_owners(state: State, connection: Connection) -> State:
