@@ -49,7 +49,7 @@ def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:
 
 
 def read_plan(folder: Path) -> Manifest | None:
-    """Check the files of the plan in `folder`. Return its manifest, or None if another release has written it.
+    """Check the files of the plan in `folder`. Return its manifest, or None if it is from an incompatible release.
 
     Raises BuildError: RX0510 if there is no such folder, RX0511 if it is not a plan, RX0512 if a file is missing or
     damaged.
@@ -105,14 +105,14 @@ def _why_library_is_unusable(plan: Manifest, dtypes: Collection[str]) -> str | N
 
 
 class Portable(msgspec.Struct, frozen=True):
-    """The fields of a manifest that spec.relax can't give again. All later releases must read them."""
+    """The manifest fields that recompiling spec.relax can't recover. All later releases must read them."""
 
     spec: str
     parameters: tuple[manifest.ParameterPlan, ...] | None = None
     trace: manifest.ModelTrace | None = None
     is_from_library: bool = False
     files: dict[str, str] | None = None
-    """None in format 22."""
+    """The text of each edge file, by name. None in a plan of format 22."""
 
 
 def read_portable(folder: Path) -> Portable:
@@ -125,7 +125,7 @@ def read_portable(folder: Path) -> Portable:
 
 
 def _decode(raw: bytes) -> Manifest | None:
-    """Decode a manifest, or return None if another release has written it."""
+    """Decode a manifest, or return None if it is from an incompatible release."""
     with suppress(msgspec.DecodeError):
         written = manifest.decode(raw)
         if written.format == manifest.FORMAT and series(written.relaxc) == series(__version__):

@@ -23,7 +23,7 @@ from relaxc.errors import UsageError
 STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
 LONGEST_VARIABLE = 100_000
-"""Linux starts no program with a variable of more than 128 KiB."""
+"""The longest edge files that fit into an environment variable. Linux's limit is 128 KiB."""
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this host has trained with a plan\n"

@@ -38,7 +38,7 @@ def _recovered_files(source: Source, folder: Path, to_manifest: Callable[[Source
     graphs = [json.loads(graph) for graph in graphs_in((folder / MANIFEST).read_bytes())]
     if all(graph == graphs[0] for graph in graphs):
         return {name: _text_of(graph) for name in names for graph in graphs[:1]}
-    # With a ring of another size in each file, the sizes show which exchange reads which file.
+    # To find out which exchange reads which file, compile the spec with a ring of a different size in each file.
     rings = {name: _text_of([[i, (i + 1) % n] for i in range(n)]) for n, name in enumerate(names, SMALLEST_RING)}
     sizes = [len(json.loads(graph)) for graph in graphs_in(encode(to_manifest(replace(source, files=rings))))]
     return {names[size - SMALLEST_RING]: _text_of(graph) for size, graph in zip(sizes, graphs, strict=True)}

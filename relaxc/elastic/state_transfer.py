@@ -68,7 +68,7 @@ class MemberStatus(NamedTuple):
     is_outvoted: bool = False
     """Whether the worker has found that its values differ from the values of the majority."""
     optimizer_steps: int = 0
-    """The age of a checkpoint that lacks the plan's state."""
+    """The larger of `iterations` and the optimizer's `step`. It orders checkpoints that lack the plan's state."""
 
 
 def member_status(

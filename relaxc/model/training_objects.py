@@ -125,9 +125,10 @@ def is_dummy_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def steps_of(optimizers: Sequence[torch.optim.Optimizer]) -> int:
-    """Return the largest `step` in the states, or 2 for a state without one. A 1 may be a dummy step, and counts as 0.
+    """Return the largest `step` in the optimizers' states, or 0 if they haven't trained.
 
-    A wrapper doesn't count, since ZeroRedundancyOptimizer may have no state on some ranks.
+    A `step` of 1 counts as 0, since it may be a dummy step. A state without `step`, such as SGD's, counts as 2.
+    Optimizers that wrap others are skipped, since ZeroRedundancyOptimizer may have no state on some ranks.
     """
     states = (state for each in optimizers if not inner_optimizers(each) for state in each.state.values())
     steps = (int(torch.as_tensor(s.get("step", 2)).max()) for s in states if isinstance(s, Mapping) and s)

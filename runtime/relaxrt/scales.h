@@ -10,7 +10,7 @@ namespace relaxrt {
 struct stack {
   int64_t rows, columns;
   int64_t stride;  // the distance between the scales of two matrices; 0 if all have the same scales
-  int64_t shift;   // the position of an element in the stack, minus its position as `first` of a segment counts it
+  int64_t shift;   // added to `segment.first` to get the position in the stack
 };
 
 // An element of a stack, with the scales of its matrix.
@@ -20,7 +20,7 @@ struct place {
   int64_t row, column;
 };
 
-// `position` counts as `first` of a segment does.
+// Returns the row and column of an element. `position` has the same origin as `segment.first`.
 RELAXRT_INLINE place place_of(const stack& sizes, const uint16_t* scales, uint64_t position) {
   const uint64_t element = position + uint64_t(sizes.shift), rows = uint64_t(sizes.rows), columns = uint64_t(sizes.columns);
   const uint64_t row = element / columns, matrix = row < rows ? 0 : row / rows;

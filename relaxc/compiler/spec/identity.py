@@ -16,9 +16,10 @@ from relaxc.plan.manifest import Manifest
 
 
 def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
-    """Return the spec's names in the library, its words with its graphs, and the hash of its plan.
+    """Return the strings that identify a spec: its library names, its normalized text and its plan's hash.
 
-    The name outlasts a retuning, the words outlast a release, and the hash outlasts another spelling.
+    One match is enough. The name still matches after a release retunes the spec, the text after a change of the
+    compiler, and the hash after an equivalent rewrite.
     """
     own, folder = words(spec.source.text), resources.folder("specs")
     names = [name for name in library.specs() if words(Source.read(folder / f"{name}.relax").text) == own]

@@ -42,7 +42,7 @@ REST = 37
 TENSOR_BLOCK = 1024
 """The block size that is tested for a codec `per tensor`."""
 MATRIX = Stack(1, 5, 7)
-"""A kernel with the scales of `equilibrate` takes its elements for several such matrices."""
+"""A kernel with the scales of `equilibrate` is tested on a stack of matrices of this shape."""
 SCALARS = 256
 """The number of CPU scalars that a kernel gets. No kernel reads more."""
 NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)

@@ -33,11 +33,11 @@ class Loaded(NamedTuple):
     optimizer_steps: int = 0
     exchanges: int | None = 0
     """The gradient exchanges of the plan's state. After DDP's join(), they are equal although the steps differ. They
-    are None for an entry without a state, which a rank saves right after it has joined."""
+    are None if the entry has no state, as when a rank saves right after DDP's join()."""
     problem: str = ""
     """Why the process has no state that fits the plan."""
     remedy: str = ""
-    """Set if the problem is an error."""
+    """The help text of RX0606. If it is set, `problem` is raised instead of restarting the plan."""
     is_own: bool = True
     """Whether this rank has saved the state itself."""
     saved_weights: Sequence[int] = ()
@@ -75,8 +75,8 @@ def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
     if ranks is not Ranks.JOINING:
         _refuse_difference(loads, [each.what for each in loads])
     exchanges = {each.exchanges for each in loads} - {None}
-    is_same_moment = len(exchanges) == 1 and all(exchanges)
-    if ranks in (Ranks.SYNCHRONOUS, Ranks.ATTACHED) and not is_same_moment:
+    has_equal_exchanges = len(exchanges) == 1 and all(exchanges)
+    if ranks in (Ranks.SYNCHRONOUS, Ranks.ATTACHED) and not has_equal_exchanges:
         _refuse_difference(loads, [f"loaded step {step}" for step in steps])
     reason = next((each.problem for each in loads if each.problem), "")
     # A script may save the model only on rank 0, and torch.distributed.checkpoint may take each parameter from any.
@@ -88,8 +88,8 @@ def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
     return Decision(reason, all(each.is_own for each in loads), steps.index(max(steps)))
 
 
-def _refuse_difference(loads: Sequence[Loaded], deeds: Sequence[str]) -> None:
-    for other, deed in zip(loads, deeds, strict=True):
-        if deed != deeds[0]:
-            message = f"rank {loads[0].rank} has {deeds[0]}, and rank {other.rank} has {deed}"
+def _refuse_difference(loads: Sequence[Loaded], texts: Sequence[str]) -> None:
+    for other, text in zip(loads, texts, strict=True):
+        if text != texts[0]:
+            message = f"rank {loads[0].rank} has {texts[0]}, and rank {other.rank} has {text}"
             raise ExchangeError("RX0606", message, "copy the newest checkpoint to each host, and load it on all ranks")

@@ -128,7 +128,7 @@ OTHER_SPEC = "the state belongs to another spec, `relax "
 OTHER_WEIGHTS = "the model had other weights when the plan's state was saved"
 OTHER_STEPS = ERROR + f"rank 0 has loaded step {OLDER}, and rank 1 has loaded step {SAVED}"
 ONE_RANK = ERROR + "rank 0 has loaded nothing, and rank 1 has loaded a checkpoint"
-AFTER_ATTACH = ERROR + "a member has changed its weights or its step after attach"
+AFTER_ATTACH = ERROR + "this member has loaded a checkpoint or modified its weights after attach"
 
 FIXED_RANKS = {
     "the same spec": RESUMES,
