@@ -12,6 +12,7 @@ import sharded
 import torch
 from pool import Pool
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy
 from worker_processes import plan_of
 
 
@@ -80,3 +81,51 @@ def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -
 
 def test_replicas_of_one_shard_have_the_bits_of_a_whole_model(pool: Pool) -> None:
     pool.run(sharded.compare_with_unsharded, 2, "cuda")
+
+
+def offloaded(workers: int) -> tuple[torch.nn.Module, torch.optim.Optimizer, DeviceMesh]:
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (workers, 1), mesh_dim_names=("replicate", "shard"))
+    return *sharded.make(sharded.Setting(options={"offload_policy": CPUOffloadPolicy()}), mesh), mesh
+
+
+def offloaded_gradients(rank: int, workers: int, passes: int) -> None:
+    model, optimizer, mesh = offloaded(workers)
+    relaxed = loops.plan(loops.EXACT).attach(model, optimizer, group=mesh["replicate"])
+    torch.manual_seed(3)
+    whole = sharded.Net()
+    for iteration in range(passes):
+        sharded.loss(model, sharded.batch(rank, iteration).cuda()).backward()
+        sharded.loss(whole, torch.cat([sharded.batch(each, iteration) for each in range(workers)])).backward()
+    loops.close([parameter.grad.to_local() for parameter in model.parameters()], loops.gradients(whole), 1e-3)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_a_plan_gets_offloaded_gradients_only_after_their_copy(pool: Pool, passes: int) -> None:
+    """Before torch 2.13, FSDP calls the hooks during the copy. `make test-versions` runs this test with torch 2.11."""
+    gpu.needs_devices(2)
+    pool.run(offloaded_gradients, 2, passes)
+
+
+def offloaded_consensus(rank: int, workers: int) -> None:
+    model, optimizer, mesh = offloaded(workers)
+    relaxed = loops.plan(gpu.FAMILIES["local"]).attach(model, optimizer, group=mesh["replicate"])
+    sharded.loss(model, sharded.batch(rank, 0).cuda()).backward()
+    optimizer.step()
+    inputs = sharded.batch(0, 1).cuda()
+    with torch.no_grad():
+        own = model(inputs).cpu()
+        with relaxed.consensus():
+            average = model(inputs).cpu()
+        before = model(inputs)
+        with relaxed.consensus():
+            within = model(inputs)
+    loops.same([before.cpu(), within.cpu()], [own, average])
+    relaxed.detach()
+
+
+def test_consensus_swaps_offloaded_weights_only_after_their_copy(pool: Pool) -> None:
+    """The script reads the results of its passes late, so FSDP may still be copying the weights to the GPU."""
+    gpu.needs_devices(2)
+    pool.run(offloaded_consensus, 2)

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from environments import OLDEST, Environment, newest_toolchain, program, with_conda, with_pip
+from environments import FOLDER, OLDEST, Environment, newest_toolchain, program, with_conda, with_pip
 from folders import ROOT
 from nvrtc_of_torch import check_compiling_without_torch
 from ports import free_port
@@ -102,6 +102,14 @@ def test_the_nvrtc_of_a_build_for_cuda_compiles_in_a_process_without_torch(name:
     """The builds of conda-forge are for the CPU, and bring no NVRTC."""
     environment = ENVIRONMENTS[name]()
     check_compiling_without_torch(environment.python, environment.variables(), tmp_path)
+
+
+def test_offloaded_shards_train_with_a_torch_whose_hooks_dont_wait_for_their_copies() -> None:
+    folder, variables = FOLDER / "gpu-2.11", {**os.environ, "GPU_TORCH": "torch==2.11.0", "TEST_GPU": "mock"}
+    variables.pop("CUDA_VISIBLE_DEVICES", None)  # tests/conftest.py has hidden the GPUs.
+    run((sys.executable, variables), ROOT / "tests/gpu/environment.py", folder)
+    tests = ["-m", "pytest", ROOT / "tests/gpu/test_fully_shard.py", "-k", "offloaded"]
+    run((folder / "bin/python", variables), ROOT / "tests/gpu/run.py", *tests)
 
 
 def test_the_oldest_torch_refuses_a_membership() -> None:
