@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc run --worker-per process`)'
-USE_BARE_MODEL = "don't wrap it: attach the plan to the bare model, and call the bare model"
+LIBRARIES_WRAP = "Trainer, accelerate and Lightning wrap it themselves: give them the bare model, and use `relaxc run`"
+USE_BARE_MODEL = f"don't wrap it: attach the plan to the bare model, and call the bare model. {LIBRARIES_WRAP}"
 WRAPPER_KEY = "_relaxc_wrapper_plan"
 """The attribute in which a module holds its plan, if relaxc.DistributedDataParallel has attached the plan."""
 COMPOSED_KEY = "_relaxc_composed"
