@@ -253,6 +253,25 @@ class MasterWeights:
         return local_shard(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
 
 
+class SecondSequence:
+    """Finds a schedule-free optimizer, whose second sequence of weights would drift apart with local gradients."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+
+    def pre_update(self) -> None:
+        """Do nothing, since the first update creates the state."""
+
+    def post_update(self) -> None:
+        if any(isinstance(state, Mapping) and "z" in state for state in self._optimizer.state.values()):
+            raise ModelError(
+                "RX0474",
+                f"{type(self._optimizer).__name__} keeps a second sequence of weights as 'z', as schedule-free "
+                "optimizers do. This plan doesn't average it, so the weights after optimizer.eval() would be wrong",
+                "take a plan of `relax gradients`, such as two_bits, or an ordinary optimizer",
+            )
+
+
 class BlockingCalls:
     """Counts the collective calls of the loop in each iteration. `workers` is the user's process group."""
 
@@ -289,18 +308,21 @@ def _remedy_of_blocking_calls() -> str:
     )
 
 
+FirstCheck = GatheredWeights | MasterWeights | SecondSequence | BlockingCalls
+
+
 def first_checks(
     optimizers: Sequence[torch.optim.Optimizer],
     workers: dist.ProcessGroup | None,
     scheduled: ScheduledPlan,
     connection: Connection,
-) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:
+) -> dict[int, list[FirstCheck]]:
     """Return the checks by the index of their optimizer. `workers` is the user's process group.
 
     `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
     """
     programs = connection.programs
-    checks: dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]] = {}
+    checks: dict[int, list[FirstCheck]] = {}
     if not programs or connection.groups.workers == 1:
         return checks
     for index in range(len(optimizers)):
@@ -312,6 +334,7 @@ def first_checks(
         if local:
             sources = {p.name: bucket.sources[p.index] for bucket in local for p in bucket.members}
             checks[index].append(GatheredWeights(optimizers[index], sources, workers, connection))
+            checks[index].append(SecondSequence(optimizers[index]))
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
             # The last parameter is watched, since its gradient is the densest.
             checks[index].append(MasterWeights(optimizers[index], written[-1].parameter))
