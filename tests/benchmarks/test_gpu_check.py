@@ -33,6 +33,7 @@ from benchmarks.gpu.check.workload import QUICK, ROOT
 from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import TypicalStep
+from relaxc.autotune.tuner import WRONG_MEAN
 from relaxc.tools.hosts import hosts
 
 ENDLESS = "import time; time.sleep(3600)"
@@ -123,6 +124,7 @@ class Programs:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plans: list[str], failing: str | None = None) -> None:
         self.plans, self.failing = plans, failing
         self.trainings: list[Command] = []
+        self.log = ""
         monkeypatch.delenv("TEST_GPU", raising=False)
         monkeypatch.setattr(check, "in_background", lambda _command: nullcontext())
         monkeypatch.setattr(check, "run_commands", self.run_module)
@@ -141,6 +143,7 @@ class Programs:
     def train(self, commands: list[Command], log: Path, _limit: float) -> None:
         self.trainings.append(commands[0])
         if "relaxc" in commands[0].arguments:
+            log.write_text(self.log)
             summary = RunSummary(StepTimer(torch.device("cpu")), is_written=False)
             for plan in self.plans:
                 summary.begin(PlanPeriod(plan, steps=5))
@@ -186,6 +189,25 @@ def test_slow_kernels_get_no_verdict_and_a_failed_build_is_on_the_page(
     assert status == 1 and "Parts: 7 passed, 1 failed, 0 skipped.\n" in text and "| g++ has crashed |" in text
     assert "| kernels | passed |" in text and "| `8bit` | encode | 9 | 0.1 | 0.05 |" in text
     assert [command.arguments[-1] for command in programs.trainings] == ["--seconds=7.0"] * 4
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "rank 1: this worker goes on with offload=True, so its kernels run on the CPU. RX0596: the self-test failed",
+        "the kernels on cuda:0 are not tested, since the CPU has none: g++ has crashed",
+        "the run stays with torch's DDP, since host a can't build a plan: NVRTC has crashed",
+        "the run stays with torch's DDP, since a plan can't connect: NCCL has failed",
+        f"the run goes back to torch's DDP, since {WRONG_MEAN}",
+    ],
+)
+def test_a_fault_that_a_run_survives_fails_the_check(
+    line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Programs(monkeypatch, ["torch's DDP"]).log = f"relaxc: {line}\n"
+    status, text = checked(tmp_path, "", monkeypatch)
+    assert status == 1 and "| DDP on TCP sockets | passed |" in text
+    assert re.search(rf"^\| relaxc run on TCP sockets \| \W*failed.*{re.escape(line[:40])}", text, re.MULTILINE), text
 
 
 def test_on_two_hosts_the_quick_check_trains_over_their_link() -> None:

@@ -101,6 +101,14 @@ def test_four_gpus_train_as_two_hosts_with_two_gpus_each(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
+def test_the_check_fails_if_the_driver_refuses_the_kernels(tmp_path: Path) -> None:
+    check = start_check(tmp_path, "--only", "sockets", MOCK_GPU_DEVICES="2", MOCK_GPU_LOAD_ERROR="209")
+    page = page_of(check, tmp_path)
+    assert check.returncode == 1
+    assert re.search(r"^\| relaxc run --spec .* \| \W*failed.*goes on with offload=True", page, re.MULTILINE), page
+
+
+@pytest.mark.slow
 def test_two_hosts_write_the_same_page(tmp_path: Path) -> None:
     options = ("--first=127.0.0.1", f"--port={free_port()}", "--only", "own-links")
     checks = {name: start_check(tmp_path / name, *options, RELAXC_HOST=name) for name in "ab"}
