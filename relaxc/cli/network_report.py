@@ -14,8 +14,9 @@ from relaxc.errors import RelaxError, UsageError, WorkerLost
 from relaxc.predict.network import BITS_ON_A_LINK
 
 HOW_TO_START = (
-    "Start it like a training script, on each of two or more hosts:\n"
-    "    torchrun --nnodes 2 --rdzv-backend c10d --rdzv-endpoint FIRST:29500 -m relaxc doctor --network"
+    "Start it like a training script, on each of two or more hosts. N counts them from 0, and FIRST is the address "
+    "of host 0:\n"
+    "    torchrun --nnodes 2 --node-rank $N --master-addr $FIRST -m relaxc doctor --network"
 )
 SLOW_FRACTION = 0.5
 """A bandwidth below this fraction of another one counts as slow."""

@@ -131,11 +131,12 @@ def attached_shards(agent: subprocess.Popen[str]) -> dict[int, tuple[int, int]]:
 def test_torchrun_brings_back_a_sharded_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     store = serve(0)
     monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
-    command = [
-        *forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--max-restarts", "1",
-        str(EXAMPLES / "fsdp2_membership.py"), "--steps", "1000000",
-    ]  # fmt: skip
-    with start_command(*command) as healthy, start_command(*command) as faulty:
+    torchrun = [*forked_python(), "-m", "torch.distributed.run", "--nproc-per-node", "2", "--max-restarts", "1"]
+    script = [str(EXAMPLES / "fsdp2_membership.py"), "--steps", "1000000"]
+    with (
+        start_command(*torchrun, f"--master-port={free_port()}", *script) as healthy,
+        start_command(*torchrun, f"--master-port={free_port()}", *script) as faulty,
+    ):
         try:
             attached_shards(healthy)
             pid, before = attached_shards(faulty)[1]

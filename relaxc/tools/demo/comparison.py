@@ -89,9 +89,15 @@ def _choose_launch(network: str, link: Link) -> Launch:
         print(f"So the demo starts {HOSTS} processes, and limits each TCP connection to {Link(link.megabits)}.")
         if link.delay or link.loss:
             print("It can't add the delay or the packet loss of --network.")
-        return Launch([], ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS)], variables)
+        return Launch([], _torchrun(HOSTS), variables)
     print(f"The {HOSTS} emulated hosts have one thread each, and a link of {network}.")
     return Launch(["relaxc", "hosts", "--network", network, "--"], ["python"], {})
+
+
+def _torchrun(processes: int) -> list[str]:
+    """Return torchrun's command. Without a port, it would take a rendezvous that unpickles from an open port."""
+    with loopback_hosts(1) as here:
+        return ["torchrun", "--master-port", str(here.free_port()), "--nproc-per-node", str(processes)]
 
 
 def _compare(network: str, steps: int | None, folder: Path) -> None:
@@ -113,7 +119,7 @@ def _compare(network: str, steps: int | None, folder: Path) -> None:
         compiled = _run([*prefix, "relaxc", "run", "--spec", plan, "--", *training], variables)
     print("\nThe last run is one host alone, with the same global batch.")
     with record_free_cores(cores):
-        alone = _run(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
+        alone = _run([*_torchrun(1), *script])
     plans = json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
     is_busy = min(cores) < MIN_FREE_FRACTION * min(HOSTS, len(os.sched_getaffinity(0)))

@@ -21,7 +21,7 @@ from relaxc.tools.demo.comparison import SCRIPT, Evaluation, Runs, ScriptOutput,
 from relaxc.tools.demo.pacing import pacing_variables
 from relaxc.tools.hosts import hosts
 
-ALONE = f"torchrun --standalone --nproc-per-node 1 {SCRIPT} --steps 2"
+ALONE = f"torchrun --master-port PORT --nproc-per-node 1 {SCRIPT} --steps 2"
 COMPILE = "relaxc compile 'compress=8bit, topology=ring, delay=2' -o plan"
 
 
@@ -112,7 +112,8 @@ def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str,
     assert float(alone) == pytest.approx(float(first), abs=0.002), "one host alone has DDP's global batch"
     assert f"\n{SCRIPT}\n" in output
     assert "in C++ and CUDA" in output and "each worker has its own weights" in log
-    return re.findall(r"^\$ (.*)", re.sub(r"\S*relaxc-demo-\w+/", "", output), re.MULTILINE), output, log
+    general = re.sub(r"(?<=--master-port )\d+", "PORT", re.sub(r"\S*relaxc-demo-\w+/", "", output))
+    return re.findall(r"^\$ (.*)", general, re.MULTILINE), output, log
 
 
 @pytest.mark.slow
@@ -141,7 +142,7 @@ def test_without_namespaces_the_demo_limits_the_connections(
     with patch.object(comparison, "_run", wraps=comparison._run) as run:
         commands, output, log = runs_of_the_demo(capfd)
     assert [call.args[1:] for call in run.call_args_list].count((pacing_variables(25),)) == 3
-    plain = f"torchrun --standalone --nproc-per-node 2 {SCRIPT} --steps 2"
+    plain = f"torchrun --master-port PORT --nproc-per-node 2 {SCRIPT} --steps 2"
     assert commands == [
         plain,
         f"relaxc run --report report.json -- {plain}",
