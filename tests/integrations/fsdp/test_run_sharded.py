@@ -88,6 +88,12 @@ def test_the_option_splits_a_flat_mesh_into_replicas(shards: str) -> None:
         assert parallel["exchanges"] is None and "has one replica of 2 shards" in parallel["log"]
 
 
+@pytest.mark.parametrize("options", ["--shards 2", "--spec allreduce --shards 2"])
+def test_a_script_trains_on_while_async_save_uses_the_default_group(options: str) -> None:
+    found = run(options, "plain", "during_async_save")["during_async_save"]
+    assert found["bits"] == without_relaxc("hsdp")["bits"], found["output"]
+
+
 def test_a_script_with_its_own_all_reduce_is_not_told_that_it_has_one_replica() -> None:
     log = run("--spec allreduce", "plain", "with_own_all_reduce")["with_own_all_reduce"]["log"]
     assert log.count("has no effect") == 1 and "set_all_reduce_hook()" in log, log

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -416,6 +417,31 @@ def distributed(load):
     return train(model)
 
 
+class HeldWriter(dcp.FileSystemWriter):
+    """Rank 0 writes only after `resume`. Meanwhile the other ranks wait for it in a call over the default group."""
+
+    started, resume = threading.Event(), threading.Event()
+
+    def write_data(self, plan, planner):
+        self.started.set()
+        if RANK == 0:
+            self.resume.wait()
+        return super().write_data(plan, planner)
+
+
+def during_async_save():
+    model = make(None)
+    train(model, steps=range(1), optimizer=(optimizer := torch.optim.AdamW(model.parameters(), lr=0.01)))
+    saving = dcp.async_save(model.state_dict(), storage_writer=HeldWriter("saved"))
+    HeldWriter.started.wait()
+    try:
+        train(model, steps=range(1, 3), optimizer=optimizer)
+    finally:
+        HeldWriter.resume.set()
+    saving.result()
+    return model
+
+
 def files_of_ranks(resumes):
     """Save a file on each rank after two steps, or resume from these files. The folder is in the environment."""
     model, file = make(None), f"{os.environ['FILES_OF_RANKS']}/{RANK}.pt"
@@ -462,6 +488,7 @@ CASES = {
     "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
     "pipeline": pipeline,
     "with_own_all_reduce": with_own_all_reduce,
+    "during_async_save": during_async_save,
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
