@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 IMPORTS = {
     "plain": "torch.distributed.checkpoint,torch.distributed.fsdp",
     "libraries": "transformers.trainer,transformers.models.llama.modeling_llama,lightning",
+    "sweep": "torch.distributed.fsdp",
     "titan": "titan_on_cpu",
 }
 FROM_FX = "the buckets follow the FX graph of the model"
@@ -92,6 +93,12 @@ def test_the_option_splits_a_flat_mesh_into_replicas(shards: str) -> None:
 def test_a_script_trains_on_while_async_save_uses_the_default_group(options: str) -> None:
     found = run(options, "plain", "during_async_save")["during_async_save"]
     assert found["bits"] == without_relaxc("hsdp")["bits"], found["output"]
+
+
+@pytest.mark.parametrize("options", ["--shards 2", "--spec allreduce --shards 2"])
+def test_each_trial_of_a_sweep_may_have_a_new_process_group(options: str) -> None:
+    found = run(options, "sweep")
+    assert found["trial0"]["weights"] == found["trial1"]["weights"] == found["trial2"]["weights"]
 
 
 def test_a_script_with_its_own_all_reduce_is_not_told_that_it_has_one_replica() -> None:
