@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.base.torch_compat.distributed import Store
-from relaxc.comm.network_interface import REACH_EACH_OTHER
+from relaxc.comm.network_interface import REACH_EACH_OTHER, first_interface
 from relaxc.comm.open_files import RAISE_THE_LIMIT, TOO_FEW_FILES
 from relaxc.errors import ExchangeError, WorkerLost
 
@@ -109,9 +109,10 @@ def connect(
     stores = [AddressStore() for _ in make_groups]
     groups: list[Future[dist.ProcessGroup]] = []
     try:
-        groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]
-        for group, group_store in zip(groups, stores, strict=True):
-            wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
+        with environment(first_interface()):
+            groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]
+            for group, group_store in zip(groups, stores, strict=True):
+                wait(list[Future[Any]]([group, group_store.address]), return_when=FIRST_COMPLETED)
         addresses = [s.address.result() if s.address.done() else None for s in stores]
         all_addresses = _decode_addresses(gather(msgspec.msgpack.encode(addresses)), len(stores))
     except BaseException as error:

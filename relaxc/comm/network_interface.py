@@ -51,6 +51,11 @@ def _gloo_interface() -> str:
     return os.environ.get(GLOO_INTERFACE, "").split(",")[0]
 
 
+def first_interface() -> dict[str, str]:
+    """Return the variable with only its first interface. Gloo would make an address for each interface of a list."""
+    return {GLOO_INTERFACE: name} if (name := _gloo_interface()) else {}
+
+
 def interface_speed(default: float) -> float:
     """Return the speed of Gloo's network interface in bits per second, or `default` if Linux reports none.
 

@@ -9,10 +9,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
+import loops
 import pytest
 from emulated_hosts import skip_without_hosts
+from families import Training, join
 from forked_python import forked_python
+from pool import Pool
+from ports import free_port
 from waiting import HANG
 
 import relaxc
@@ -126,3 +131,20 @@ def test_the_variable_of_gloo_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as store:
         status(["doctor", "--store", f"127.0.0.1:{store.getsockname()[1]}"])
     assert os.environ["GLOO_SOCKET_IFNAME"] == "named0"
+
+
+def with_a_list(rank: int, workers: int, family: str, port: int | None) -> None:
+    with patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo,lo"):
+        training = Training(family, port and join(rank, workers, port))
+        for iteration in range(4):
+            training.step(iteration)
+        if port is None:
+            with training.relaxed.consensus():
+                loops.same(*loops.everywhere(loops.weights(training.model), workers))
+        training.relaxed.detach()
+        assert training.relaxed.iterations == 4 and os.environ["GLOO_SOCKET_IFNAME"] == "lo,lo"
+
+
+@pytest.mark.parametrize(("family", "is_elastic"), [("compressed", False), ("asynchronous", False), ("local", True)])
+def test_the_variable_may_list_several_interfaces(pool: Pool, family: str, is_elastic: bool) -> None:
+    pool.run(with_a_list, 2, family, free_port() if is_elastic else None)
