@@ -55,6 +55,11 @@ def test_a_driver_older_than_the_cubin() -> None:
     assert error.help == "update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu12"
 
 
+def test_the_package_of_nvrtc_has_no_suffix_since_cuda_13() -> None:
+    """The package nvidia-cuda-nvrtc-cu13 exists, but is empty."""
+    assert refusal(load_error=NO_BINARY_FOR_GPU, driver_version=13000).help.endswith(" 'nvidia-cuda-nvrtc==13.*'")
+
+
 def test_without_nvrtc_the_error_of_the_driver_is_reported() -> None:
     spec = pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {})
     parameters = (Parameter(0, "weight", (8,), "f32"),)

@@ -107,11 +107,12 @@ def refusal(error: Exception, version: int) -> BuildError | ModelError:
             f"no room for the plan's kernels on the GPU: {_one_line(error)}",
             "free memory of the GPU, which other processes may hold, or take a smaller model",
         )
-    cuda = cuda_version(version)
+    cuda, major = cuda_version(version), version // 1000
+    package = f"nvidia-cuda-nvrtc-cu{major}" if major < 13 else f"'nvidia-cuda-nvrtc=={major}.*'"
     return BuildError(
         "RX0536",
         f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_one_line(error)}",
-        f"update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu{version // 1000}",
+        f"update the driver, or install the NVRTC that matches it: pip install {package}",
     )
 
 
