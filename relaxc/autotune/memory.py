@@ -43,6 +43,11 @@ def local_steps_bytes(parameter: Parameter) -> int:
     return parameter.elements * (VOCABULARY_BYTES if is_vocabulary else LOCAL_STEPS_BYTES)
 
 
+def has_own_allocator(device: torch.device) -> bool:
+    """Whether the script has replaced torch's allocator, as users of RMM do. Such an allocator has no statistics."""
+    return device.type == "cuda" and torch.cuda.get_allocator_backend() == "pluggable"
+
+
 class MemoryMeter:
     """Measures the memory that stays free at the peak of a step.
 
@@ -55,7 +60,7 @@ class MemoryMeter:
         self._peak = 0
 
     def after_step(self) -> None:
-        if self._device.type == "cuda":
+        if self._device.type == "cuda" and not has_own_allocator(self._device):
             stats = torch.cuda.memory_stats_as_nested_dict(self._device)  # max_memory_allocated() also sorts all stats
             self._peak = max(self._peak, stats["allocated_bytes"]["all"]["peak"])
 

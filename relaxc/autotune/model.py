@@ -30,6 +30,8 @@ from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import Candidate
 from relaxc.worker.worker import Worker
 
+OWN_ALLOCATOR = "the script has replaced torch's CUDA allocator, so it is unknown whether a plan fits into the GPU"
+
 
 class AutotunedModel:
     """Connects, switches and closes the plans of `adapter`, which averages the gradients of `parameters` over `group`.
@@ -54,7 +56,7 @@ class AutotunedModel:
         self.group = group
         self.arguments = dict(arguments)
         self.gradient_bytes = gradient_bytes
-        self.unsupported_reason = ""
+        self.unsupported_reason = OWN_ALLOCATOR if memory.has_own_allocator(parameters.device) else ""
         """Why no plan can train the model, or an empty string."""
         self.memory_remedies = ["take a smaller batch"]
         """The changes that leave more memory for a plan, as words for the log."""

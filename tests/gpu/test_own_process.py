@@ -1,0 +1,56 @@
+"""What a plan does to the CUDA state of its process. Each test needs new workers that have not used a GPU."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import gpu
+import loops
+import pytest
+import torch
+from pool import Pool
+from simulated_link import TORCH, simulated_link
+from torch import nn
+
+import relaxc
+
+ALLOCATOR = """
+#include <stddef.h>
+int cudaMalloc(void**, size_t);
+void* take(size_t bytes, int device, void* stream) { void* memory = 0; cudaMalloc(&memory, bytes); return memory; }
+void keep(void* memory, size_t bytes, int device, void* stream) {}
+"""
+
+
+@pytest.fixture
+def new_pool() -> Iterator[Pool]:
+    workers = Pool()
+    yield workers
+    workers.close()
+
+
+def step(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int) -> None:
+    optimizer.zero_grad()
+    loops.loss(model, [part.cuda() for part in loops.batch(rank, 0)]).backward()
+    optimizer.step()
+
+
+def with_own_allocator(rank: int, _workers: int, library: str) -> list[str]:
+    torch.cuda.change_current_allocator(torch.cuda.CUDAPluggableAllocator(library, "take", "keep"))
+    with simulated_link("ab", 1.0) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp().to(gpu.use_device(rank)))
+        optimizer = loops.sgd(model)
+        for _ in range(12):
+            step(model, optimizer, rank)
+            assert link.plan == TORCH
+    return link.lines
+
+
+@gpu.only_mock_gpu
+def test_a_script_with_its_own_allocator_stays_with_torch(new_pool: Pool, tmp_path: Path) -> None:
+    library = str(tmp_path / "allocator.so")
+    subprocess.run(["g++", "-shared", "-fPIC", "-xc", "-", "-o", library], input=ALLOCATOR, text=True, check=True)
+    (line,) = new_pool.run(with_own_allocator, 2, library)[0]
+    assert "stays with torch's DDP, since the script has replaced torch's CUDA allocator" in line
