@@ -54,3 +54,19 @@ def test_a_script_with_its_own_allocator_stays_with_torch(new_pool: Pool, tmp_pa
     subprocess.run(["g++", "-shared", "-fPIC", "-xc", "-", "-o", library], input=ALLOCATOR, text=True, check=True)
     (line,) = new_pool.run(with_own_allocator, 2, library)[0]
     assert "stays with torch's DDP, since the script has replaced torch's CUDA allocator" in line
+
+
+def gpus_with_context(rank: int, _workers: int, family: str) -> list[int]:
+    model = loops.mlp().to(gpu.use_device(rank))
+    relaxed = loops.plan(gpu.FAMILIES[family]).attach(model, optimizer := loops.sgd(model))
+    for _ in range(12):
+        step(model, optimizer, rank)
+        torch.distributed.barrier()  # Asynchronous workers then find each other.
+    relaxed.detach()
+    return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
+
+
+@pytest.mark.parametrize("family", ["compressed", "diloco", "asynchronous"])
+def test_a_process_has_a_context_only_on_its_own_gpu(new_pool: Pool, family: str) -> None:
+    gpu.needs_devices(2)
+    assert new_pool.run(gpus_with_context, 2, family) == [[0], [1]]
