@@ -10,6 +10,7 @@ from __future__ import annotations
 from functools import cache, wraps
 from typing import Any
 
+from relaxc.base.log import warn_once
 from relaxc.base.patches import patch
 
 
@@ -19,15 +20,38 @@ def patch_to_save_first_replica() -> None:
 
     The change is never undone, since the replicas still differ after `detach()`.
     """
+    for patch_save, save in ((_patch_save, "a save"), (_patch_save_in_subprocess, "a save in a subprocess")):
+        try:
+            patch_save()
+        except (ImportError, AttributeError) as error:  # Most scripts never make such a save, so they must go on.
+            warn_once(
+                f"with this version of torch, {save} of torch.distributed.checkpoint may mix the workers' replicas "
+                f"({error}). Give its planner dedup_save_to_lowest_rank=True"
+            )
+
+
+def _patch_save() -> None:
     from torch.distributed.checkpoint import default_planner
-    from torch.distributed.checkpoint._async_process_executor import _ProcessBasedAsyncCheckpointExecutor as Executor
     from torch.distributed.checkpoint.planner import SavePlanner
 
-    deduplicate, execute_save = default_planner.dedup_save_plans, Executor.execute_save  # type: ignore[attr-defined]
+    deduplicate = default_planner.dedup_save_plans  # type: ignore[attr-defined]
 
     @wraps(deduplicate)
     def keep_lowest_rank(all_plans: Any, *_: Any, **__: Any) -> Any:
         return deduplicate(all_plans, save_to_lowest_rank=True)
+
+    # With `enable_plan_caching`, a later save would reuse the assignment of an earlier one.
+    for name, cached in vars(SavePlanner).items():
+        if name.startswith("_cached_"):
+            cached.clear()
+    patch(default_planner, "default_planner.dedup_save_plans", keep_lowest_rank)
+
+
+def _patch_save_in_subprocess() -> None:
+    from torch.distributed.checkpoint import default_planner
+    from torch.distributed.checkpoint._async_process_executor import _ProcessBasedAsyncCheckpointExecutor as Executor
+
+    execute_save = Executor.execute_save
 
     @wraps(execute_save)
     def save_in_other_process(*args: Any, planner: Any = None, **kwargs: Any) -> Any:
@@ -37,9 +61,4 @@ def patch_to_save_first_replica() -> None:
         planner._cached_plans_key = f"{type(planner).__name__} of the first replica"  # noqa: SLF001
         return execute_save(*args, planner=planner, **kwargs)
 
-    # With `enable_plan_caching`, a later save would reuse the assignment of an earlier one.
-    for name, cached in vars(SavePlanner).items():
-        if name.startswith("_cached_"):
-            cached.clear()
-    patch(default_planner, "default_planner.dedup_save_plans", keep_lowest_rank)
     patch(Executor, "_ProcessBasedAsyncCheckpointExecutor.execute_save", save_in_other_process)
