@@ -28,22 +28,22 @@ class PassCounter:
 
     def __init__(self) -> None:
         self._calls = _step_calls()
-        self._passes = self._steps_before_last_pass = self._calls_at_last_pass = 0
+        self.passes = self._steps_before_last_pass = self._calls_at_last_pass = 0
 
     def count_pass(self) -> None:
         self._steps_before_last_pass, self._calls_at_last_pass = self.optimizer_steps, self._calls.count
-        self._passes += 1
+        self.passes += 1
 
     @property
     def optimizer_steps(self) -> int:
         """The optimizer steps so far. Several optimizers that step after the same pass count once."""
-        has_stepped = self._passes > 0 and self._calls.count > self._calls_at_last_pass
+        has_stepped = self.passes > 0 and self._calls.count > self._calls_at_last_pass
         return self._steps_before_last_pass + has_stepped
 
     @property
     def unit(self) -> str:
         """The log's word for a pass. Lines are logged before `optimizer.step()`, so the pending step counts too."""
-        return unit_of(self._passes, self._steps_before_last_pass + 1)
+        return unit_of(self.passes, self._steps_before_last_pass + 1)
 
 
 class _StepCalls:

@@ -79,3 +79,9 @@ def test_without_no_sync_the_units_differ_but_ddp_bytes_agree(pool: Pool, hosts:
     log = "\n".join(lines)
     assert re.findall(r"(.*): waited", log)[-1] == f"step {STEPS}" and f"\nmicro-batches 1 to {4 * STEPS}: " in log, log
     assert ratio_of_ddp_bytes == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("family", "is_advised"), [("compressed", True), ("local", False), ("streaming", False)])
+def test_no_sync_is_advised_only_if_it_saves_exchanges(pool: Pool, family: str, is_advised: bool) -> None:
+    lines, *_ = pool.run(train, 2, "ab", family, 2, False, SLOW_LINK)[0]
+    assert any("no_sync()" in line for line in lines) == is_advised

@@ -1,4 +1,4 @@
-"""An autotuned plan leaves nothing in a checkpoint, and each start begins with torch's own exchange."""
+"""An autotuned plan leaves nothing in a checkpoint, and starts anew. The summary of a named spec counts on."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import copy
 from typing import Any
 
 import loops
+import pytest
 import torch
 from autotuning import FAST_LINK, SLOW_LINK, count, failing_trace, in_order, train
+from families import FAMILIES
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn
 
 import relaxc
+from relaxc.autotune.summary import describe
+from relaxc.integrations.ddp.wrapper import model_of
 
 TORCH_KEYS = {"state", "param_groups"}
 
@@ -53,3 +57,24 @@ def save_and_resume(rank: int, workers: int) -> None:
 
 def test_a_checkpoint_has_only_the_keys_of_torch_and_a_resumed_run_autotunes_anew(pool: Pool) -> None:
     pool.run(save_and_resume, 2)
+
+
+def summary_after_a_resume(rank: int, _workers: int, family: str) -> list[str]:
+    saved = None
+    for steps in (range(4), range(4, 10)):
+        with simulated_link("ab", SLOW_LINK):
+            model, optimizer = start(spec=loops.plan(FAMILIES[family]))
+            if saved is not None:
+                load(model, optimizer, saved)
+            for step in steps:
+                loops.step(model, optimizer, rank, step)
+            saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+            lines = describe(model_of(model).hook.watcher.observer.summary.as_record())
+            model.detach()
+    return lines
+
+
+@pytest.mark.parametrize("family", ["compressed", "diloco"])
+def test_the_summary_of_a_resumed_spec_counts_on(pool: Pool, family: str) -> None:
+    first, total, *_ = pool.run(summary_after_a_resume, 2, family)[0]
+    assert first.startswith("steps 5 to 10: ") and total.startswith("6 steps have sent")
