@@ -5,8 +5,8 @@ which rejoins. The run waits while it has fewer replicas than MIN_REPLICAS, whos
 
 $ relaxc store --port 29400 & store=$!
 $ export STORE=127.0.0.1:29400 MIN_REPLICAS=2
-$ torchrun --standalone --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py &
-$ torchrun --standalone --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py
+$ torchrun --master-port 29411 --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py &
+$ torchrun --master-port 29412 --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py
 $ wait $!
 $ kill $store
 """
