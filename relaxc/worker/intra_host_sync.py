@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.base.log import logger
+from relaxc.base.torch_compat.distributed import unprofiled
 from relaxc.comm.collectives import checksum, count_user_calls
 from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
@@ -82,7 +83,7 @@ class IntraHostSync:
         own, previous = self._reports
         self._owes_report = False
         own[0], own[1] = has_stepped, weights_checksum
-        with suppress(RuntimeError):  # a process may have ended after its last step; the host mean notices a failure
+        with suppress(RuntimeError), unprofiled():  # A process may have ended; the host mean notices a failure.
             receive = groups.control.recv([previous], (groups.rank - 1) % groups.workers, 0)
             self._messages = [receive, groups.control.send([own], (groups.rank + 1) % groups.workers, 0)]
 

@@ -9,6 +9,7 @@ from functools import partial
 
 import torch
 
+from relaxc.base.torch_compat.distributed import unprofiled
 from relaxc.build import native
 from relaxc.plan.manifest import Operand
 from relaxc.plan.schedule.hosts_as_workers import Placement, schedule_of_process, schedule_without_forwarding
@@ -115,7 +116,8 @@ class TransferCache:
             if index in bucket.memory.encoded:
                 self._encoded[bucket.index, index, version] = transfer, t
             self.predicted_bytes += transfer.schedule.sent_bytes
-        self._engine.start(job, t, list(peers.weights) or None, deferred=True)
+        with unprofiled():
+            self._engine.start(job, t, list(peers.weights) or None, deferred=True)
         return job
 
     def send_bucket(self, job: native.PersistentExchange, bucket: BoundBucket) -> None:

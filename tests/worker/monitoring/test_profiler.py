@@ -51,6 +51,9 @@ def profile_and_train_on(rank: int, _workers: int, spec: str, hosts: str, lag: i
     ("spec", "hosts", "lag"),
     [
         *((FAMILIES[family], "ab", 0) for family in ("compressed", "local", "diloco", "gossip", "asynchronous")),
+        (FAMILIES["local"], "aabb", 0),
+        (FAMILIES["delayed"], "ab", 1),
+        ("relax updates { every = 2, delay = 1 }", "ab", 1),
     ],
 )
 def test_a_run_survives_the_profiler(pool: Pool, spec: str, hosts: str, lag: int) -> None:
