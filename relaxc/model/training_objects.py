@@ -292,7 +292,8 @@ def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Te
         return None
     value = local_shard(torch.as_tensor(states[name])).detach()
     if _expands_to(value.shape, shape := local_shard(parameter).shape):
-        return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states
+        value = value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states
+        return value.to(local_shard(parameter).device)  # The optimizer may keep its states in CPU memory.
     if is_optional:
         return None
     message = f"optimizer.{name} has the shape {tuple(value.shape)}, and its parameter has {tuple(shape)}"

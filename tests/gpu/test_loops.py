@@ -142,3 +142,36 @@ def compare_wrapper_with_cpu(_rank: int, _workers: int, family: str, habit: str)
 def test_the_wrapper_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool) -> None:
     gpu.needs_devices(2)
     pool.run(compare_wrapper_with_cpu, 2, family, habit)
+
+
+class MomentsOnCpu(torch.optim.Optimizer):
+    """RMSprop whose state stays in CPU memory, wherever the weights are."""
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for weight in self.param_groups[0]["params"]:
+            gradient = weight.grad.cpu()
+            square = self.state[weight].setdefault("exp_avg_sq", torch.zeros_like(gradient))
+            weight.sub_((gradient / (square.lerp_(gradient.square(), 0.1).sqrt() + 0.1)).to(weight.device), alpha=0.01)
+
+
+READS_STATE = "algorithm scaled {\n  step\n  weight = mean(weight) * (1 - optimizer.exp_avg_sq)\n}\nrelax with scaled"
+
+
+def with_moments_on_cpu(rank: int, _workers: int, offload: bool) -> None:
+    weights = []
+    for device in ("cpu", gpu.use_device(rank)):
+        optimizer = MomentsOnCpu((model := loops.mlp().to(device)).parameters(), {"lr": 0.01})
+        relaxed = loops.plan(READS_STATE).attach(model, optimizer, offload=offload)
+        for iteration in range(3):
+            optimizer.zero_grad()
+            loops.loss(model, [part.to(device) for part in loops.batch(rank, iteration)]).backward()
+            optimizer.step()
+        relaxed.detach()
+        weights.append([weight.cpu() for weight in loops.weights(model)])
+    loops.close(*weights, 1e-3)
+
+
+@pytest.mark.parametrize("offload", [False, True])
+def test_a_spec_reads_an_optimizer_state_that_is_in_cpu_memory(pool: Pool, offload: bool) -> None:
+    pool.run(with_moments_on_cpu, 2, offload)
