@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from unittest.mock import patch
 
-from families import Training, join
+import pytest
+import torch.distributed as dist
+from families import Training, hold_store, join
 from pool import Pool
 from ports import free_port
-from waiting import until
+from waiting import HANG, until
 
+import relaxc
 from relaxc.worker.asynchronous.barrier import Barrier
 
 STEPS = 4
@@ -55,3 +58,23 @@ def detach_slowly(rank: int, workers: int, port: int) -> bool:
 
 def test_leaving_the_last_barrier_does_not_abort_a_step(pool: Pool) -> None:
     assert pool.run(detach_slowly, 2, free_port()) == [False, False]
+
+
+def detach_while_a_peer_waits(rank: int, workers: int, port: int, lead: int) -> None:
+    """Worker 1 detaches after `lead` more steps than worker 0, which evaluates. Neither may need the timeout."""
+    dist.destroy_process_group()
+    hold_store(rank, port)
+    membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=workers, timeout=10 * HANG, heartbeat_timeout=3)
+    training = Training("asynchronous", membership)
+    for iteration in range(STEPS + lead * rank):
+        training.step(iteration)
+    if rank == 0 and (lead or training.relaxed.every(STEPS)):
+        with training.relaxed.consensus():
+            pass
+    training.relaxed.detach()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lead", [0, STEPS], ids=["in every", "in consensus"])
+def test_a_worker_detaches_while_its_peer_waits_in_another_call(pool: Pool, lead: int) -> None:
+    pool.run(detach_while_a_peer_waits, 2, free_port(), lead)
