@@ -14,7 +14,7 @@ from relaxc.errors import RelaxError, UsageError, WorkerLost
 from relaxc.predict.network import BITS_ON_A_LINK
 
 HOW_TO_START = (
-    "Start it like a training script, on each of two or more hosts. N counts them from 0, and FIRST is the address "
+    "Start it like a training script, on each of two or more hosts. N is the host's index, and FIRST is the address "
     "of host 0:\n"
     "    torchrun --nnodes 2 --node-rank $N --master-addr $FIRST -m relaxc doctor --network"
 )

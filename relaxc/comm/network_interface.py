@@ -52,7 +52,7 @@ def _gloo_interface() -> str:
 
 
 def first_interface() -> dict[str, str]:
-    """Return the variable with only its first interface. Gloo would make an address for each interface of a list."""
+    """Return GLOO_SOCKET_IFNAME cut to its first interface. Gloo would make an address for each interface of a list."""
     return {GLOO_INTERFACE: name} if (name := _gloo_interface()) else {}
 
 

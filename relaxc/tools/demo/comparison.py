@@ -95,7 +95,7 @@ def _choose_launch(network: str, link: Link) -> Launch:
 
 
 def _torchrun(processes: int) -> list[str]:
-    """Return torchrun's command. Without a port, it would take a rendezvous that unpickles from an open port."""
+    """Return torchrun's command. A port avoids the c10d rendezvous (see SECURITY.md)."""
     with loopback_hosts(1) as here:
         return ["torchrun", "--master-port", str(here.free_port()), "--nproc-per-node", str(processes)]
 

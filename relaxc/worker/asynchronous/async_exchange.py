@@ -256,7 +256,7 @@ class AsyncExchange:
     def _on_match(self, work: AsyncWork, match: Match) -> None:
         """Start the transfers."""
         if (device := self.buckets[0].device).type == "cuda":
-            torch.cuda.set_device(device)  # A new thread is on GPU 0, and each return to it would make a context there.
+            torch.cuda.set_device(device)  # A new thread defaults to GPU 0, and would create a CUDA context there.
         work.peers = match.peers
         work.status = Status.IN_FLIGHT
         self.stats.matching_seconds += time.monotonic() - work.requested_at
