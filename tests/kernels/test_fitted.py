@@ -55,6 +55,12 @@ def test_the_error_of_normal_values_is_small_at_any_scale(bits: float, limit: fl
     assert relative_error(x, rounded(x, bits)) < limit
 
 
+@pytest.mark.parametrize("bits", [2.5, 3, 4, 8])
+def test_a_decoded_block_is_as_large_as_its_values(bits: float) -> None:
+    x = normal(n=8 * BLOCK)
+    assert rounded(x, bits) @ x / (x @ x) == pytest.approx(1, abs=0.01)
+
+
 @pytest.mark.parametrize("factor", [100, 1e5])
 def test_large_columns_are_not_clipped_and_leave_the_others_their_precision(factor: float) -> None:
     is_large = np.arange(BLOCK) % 32 == 0

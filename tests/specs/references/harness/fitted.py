@@ -62,6 +62,6 @@ def _block(x: Tensor, bits: float) -> Tensor:
     magnitudes = torch.where(classes >= 5, _magnitude(keys - beyond % width + width // 2 - raised), 0)
     unit = _magnitude(threshold // 64 * 64) / 1024
     for c in (1, 2):
-        magnitudes[classes == c] = (_magnitude(keys[classes == c]) / unit).mean().floor() * unit
+        magnitudes[classes == c] = (17 / 16 * _magnitude(keys[classes == c]) / unit).mean().floor() * unit
     magnitudes[classes == 3], magnitudes[classes == 4] = _in_thresholds([3.05, 4.05], threshold)
     return magnitudes * x.sign()
