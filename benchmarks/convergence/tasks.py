@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from benchmarks.convergence.optimizers import InTurns, Together
-from benchmarks.convergence.problems import generated, images, pretrained, stress, text
+from benchmarks.convergence.problems import generated, images, pretrained, stress, text, uneven
 from benchmarks.convergence.problems.problem import WORKERS, Problem
 from relaxc.tools.simulate.optimizer import warm_up_and_cosine
 
@@ -149,6 +149,15 @@ REAL = (
 )
 WIDE = Task("wide", "the pretraining of a GPT of width 512, with 6.8 million parameters",
             text.Words(4, width=512), PRETRAINING, 200, 0.001, on_workers=True, is_test=True, is_tuned=False)
+UNEVEN = (
+    Task("weighted_ratings", "a matrix factorization whose embedding has rows with loss weights from 1 to 1,000",
+         uneven.WeightedRatings(256), UNCLIPPED, 240, 0.128),
+    Task("minor_loss", "an autoencoder whose output layer also classifies, with a small weight in the loss",
+         uneven.MinorLoss(128), UNCLIPPED, 240, 0.016),
+    Task("surrogate", "a regression of 48 smooth targets of equal size, without noise",
+         uneven.Surrogate(64), UNCLIPPED, 240, 0.032),
+)
+"""The stress tests that resemble everyday trainings."""
 STRESS_TESTS = (
     Task("raw_inputs", "a regression in which 1 input in 32 is 100 times as large",
          stress.RawInputs(64, transposed=False), UNCLIPPED, 320, 0.0005, is_tuned=False),
@@ -170,6 +179,7 @@ STRESS_TESTS = (
          stress.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
     Task("two_losses", "two losses of different sizes on one trunk, each with its own Adam",
          stress.TwoLosses(32), TWO_OPTIMIZERS, 400, 0.002, is_tuned=False),
+    *UNEVEN,
 )
 """These tasks are made to show a codec's faults. They are judged by their loss, and count in no spec's efficiency."""
 # fmt: on

@@ -18,7 +18,7 @@ HELD_OUT_SAMPLES = 16384
 
 
 @cache
-def _fixed_normal(*shape: int) -> Tensor:
+def fixed_normal(*shape: int) -> Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(sum(shape)))
 
 
@@ -43,7 +43,7 @@ def _impressions(count: int) -> tuple[Tensor, Tensor]:
     """Draw the ids of `count` samples, and return them with the true probability of a click."""
     ranks = (IDS ** torch.rand(count, FIELDS)).long()
     ids = ranks * 773 % IDS + IDS * torch.arange(FIELDS)  # a prime factor scatters the frequent ids over the table
-    alone, together = _fixed_normal(FIELDS * IDS, 2)[ids].unbind(2)
+    alone, together = fixed_normal(FIELDS * IDS, 2)[ids].unbind(2)
     return ids, torch.sigmoid(0.7 * alone.sum(1) + 0.5 * (together * together.roll(1, 1)).sum(1) - 1)
 
 
@@ -94,8 +94,8 @@ class PolicyGradient(Problem):
 
 def _rewards(features: Tensor, hidden: int = 32) -> Tensor:
     """Return the reward of each action."""
-    activations = torch.tanh(2 * features @ _fixed_normal(FEATURES, hidden) / FEATURES**0.5)
-    return activations @ _fixed_normal(hidden, ACTIONS) / hidden**0.5
+    activations = torch.tanh(2 * features @ fixed_normal(FEATURES, hidden) / FEATURES**0.5)
+    return activations @ fixed_normal(hidden, ACTIONS) / hidden**0.5
 
 
 class _Policy(nn.Module):

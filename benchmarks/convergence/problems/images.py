@@ -31,7 +31,7 @@ def perceptron(*widths: int) -> nn.Sequential:
 
 
 @dataclass(frozen=True)
-class _Images(Problem):
+class Images(Problem):
     """A problem whose batches have `size` images with their labels."""
 
     size: int
@@ -54,7 +54,7 @@ class _Residual(nn.Sequential):
 
 
 @dataclass(frozen=True)
-class ResidualNetwork(_Images):
+class ResidualNetwork(Images):
     """A convolutional classifier with a residual block and batch normalization."""
 
     def model(self) -> nn.Module:
@@ -66,7 +66,7 @@ class ResidualNetwork(_Images):
 
 
 @dataclass(frozen=True)
-class ClassesBySite(_Images):
+class ClassesBySite(Images):
     """A classifier. A worker draws the fraction `own` of each batch from its own quarter of the classes.
 
     The hashes of the saved runs include the name of this class.
@@ -85,7 +85,7 @@ class ClassesBySite(_Images):
 
 
 @dataclass(frozen=True)
-class MaskedImages(_Images):
+class MaskedImages(Images):
     """A transformer in BERT's layout restores the masked half of an image's 14 rows."""
 
     def model(self) -> nn.Module:
@@ -108,7 +108,7 @@ class _MaskedModel(nn.Module):
 
 
 @dataclass(frozen=True)
-class Contrastive(_Images):
+class Contrastive(Images):
     """Two towers match the upper half of an image with its lower half. The rest of the batch are the negatives."""
 
     def model(self) -> nn.Module:
@@ -129,7 +129,7 @@ class _Towers(nn.Module):
 
 
 @dataclass(frozen=True)
-class Flow(_Images):
+class Flow(Images):
     """Flow matching (Lipman et al. 2023) on images of 7 x 7 pixels, with a residual perceptron."""
 
     def model(self) -> nn.Module:
