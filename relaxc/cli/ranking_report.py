@@ -12,7 +12,7 @@ from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
-from relaxc.predict.ranking import FP16_HOOK, LOW_RANK, Prediction, Ranking
+from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
 
 TEXT_WIDTH = 100
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
@@ -30,8 +30,6 @@ class RankingReport:
     """The last sentences of the report, which say what was measured and assumed."""
     suits_local_steps: bool = True
     """If it is False, the report leaves out the specs with local steps."""
-    suits_low_rank: bool = True
-    """If it is False, the report leaves out `low_rank`."""
     condition: str = ""
     """A sentence that says what the script needs for the prediction to hold. It may be empty."""
 
@@ -47,8 +45,7 @@ class RankingReport:
     @property
     def _eligible_specs(self) -> list[str]:
         """The recommended specs for `--spec` with which the script can train."""
-        local_steps = [each.spec for each in LOCAL_STEPS] if self.suits_local_steps else []
-        return [*local_steps, LOW_RANK] if self.suits_low_rank else local_steps
+        return [each.spec for each in LOCAL_STEPS] if self.suits_local_steps else []
 
     @property
     def _suggested(self) -> Prediction | None:
@@ -147,11 +144,6 @@ class RankingReport:
 
 
 def _risks(spec: str) -> str:
-    if spec == LOW_RANK:
-        return (
-            "With this spec, the gradients are averaged at a low rank. It suits large transformers. Small models may "
-            "end at a higher loss, and training can fail silently if regression targets aren't normalized."
-        )
     change = next(each.change for each in LOCAL_STEPS if each.spec == spec)
     return f"With this spec, {change}, so your final loss may be higher. It does worse with non-IID data."
 

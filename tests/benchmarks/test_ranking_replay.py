@@ -13,7 +13,7 @@ from benchmarks.step_time.predictions.other_studies import replay_estimates
 from relaxc.model.profile import estimated_profile
 from relaxc.predict.efficiency import DDP
 from relaxc.predict.network_text import parse_network
-from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, predict_plan, rank
+from relaxc.predict.ranking import RANKED, Target, manifest_of, predict_plan, rank
 from relaxc.predict.simulator.hardware import CPU, KernelCosts
 
 CASES = [
@@ -37,7 +37,7 @@ def test_the_first_plan_is_close_to_the_best_plan_of_the_replay(model: str, clus
         for spec, plan in ranking.plans.items()
     }
     assert replayed[ranking.best.spec] <= 1.15 * min(replayed.values()), replayed
-    if suggested := ranking.much_faster(RECOMMENDED):
+    if suggested := ranking.much_faster(RANKED):
         assert replayed[suggested.spec] < replayed[ranking.autotuned.spec], replayed
 
 

@@ -52,7 +52,7 @@ def test_the_recommended_specs_stand_beside_ddp_and_one_host(predict: Predict) -
     rows = rows_of(out := predict("--network", "20Mbps, 1ms"))
     assert "benchmark: 2 tasks of 100 steps with 4 workers." in prose(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
-    named = ["late_updates", "late_signs", "low_rank"]
+    named = ["late_updates", "late_signs"]
     assert list(rows) == ["DDP", "DDP, fp16 hook", "four_bits", "three_bits", "two_bits", *named, "one host alone"]
     ratio, _, efficiency, sent, _ = rows["DDP, fp16 hook"]
     assert 0.5 < float(ratio) < 0.7 and (efficiency, sent) == ("1.00", "50 %")
@@ -95,7 +95,7 @@ def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyP
     assert "DDP, fp16 hook" not in rows
 
 
-def test_low_rank_is_offered_to_a_script_that_does_not_suit_local_steps(
+def test_low_rank_is_never_offered_however_much_time_it_would_save(
     predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def output(**facts: bool) -> str:
@@ -105,16 +105,16 @@ def test_low_rank_is_offered_to_a_script_that_does_not_suit_local_steps(
         assert main.status(["predict", "--network", "5Mbps", "--hosts=4", "--", "true"]) == 0
         return capsys.readouterr().out
 
-    out = output(suits_low_rank=True)
-    assert commands_of(out)[1] == "relaxc run --spec low_rank -- COMMAND"
-    assert "training can fail silently" in prose(out) and "late_" not in out
-    assert "low_rank" not in output() and "fp16" not in output(is_sharded=True)
+    out = output(suits_local_steps=False)
+    assert commands_of(out) == ["relaxc run -- COMMAND"] and "late_" not in out
+    assert "low_rank" not in out + output(suits_local_steps=True) + predict("--network", "5Mbps")
+    assert "fp16" not in output(is_sharded=True)
 
 
 def test_a_script_and_a_model_get_the_same_report(
     predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True, suits_low_rank=True)
+    script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True)
     monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
     for_model = prose(predict("--network", "5Mbps"))
     for size in ("--hosts=4", "--workers=4"):
@@ -168,7 +168,7 @@ def test_the_efficiencies_are_for_the_number_of_hosts(
 ) -> None:
     monkeypatch.setattr(efficiency, "shipped", SHIPPED)
     text = prose(predict("--network", "5Mbps, 1ms", workers=hosts))
-    assert f"steps with {workers} workers (late_updates, late_signs, low_rank" in text
+    assert f"steps with {workers} workers (late_updates, late_signs" in text
     assert ("is extrapolated" in text) == (hosts > workers)
 
 

@@ -157,14 +157,10 @@ def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("habits", "named"),
-    [("own_optimizer", {"--spec low_rank"}), pytest.param("scripted", set(), marks=needs_torchscript)],
-)
-def test_a_spec_is_not_offered_to_a_script_that_may_refuse_it(habits: str, named: set[str]) -> None:
+@pytest.mark.parametrize("habits", ["own_optimizer", pytest.param("scripted", marks=needs_torchscript)])
+def test_a_spec_is_not_offered_to_a_script_that_may_refuse_it(habits: str) -> None:
     output = predict(*forked_python(), SCRIPT, habits=habits)
-    assert set(commands_of(output)) <= {"", *named} and "late_" not in output
-    assert ("low_rank" in output) == bool(named)
+    assert set(commands_of(output)) == {""} and "late_" not in output and "low_rank" not in output
 
 
 @pytest.mark.slow
