@@ -88,7 +88,7 @@ def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(predi
 
 def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = profile_of([512 * 200], forward=0.05, backward=0.05)
-    in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))
+    in_bf16 = replace(profile, parameters=tuple(replace(p, shape=(512, 200), dtype="bf16") for p in profile.parameters))
     monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: in_bf16)
     rows = rows_of(predict("--network", "20Mbps, 1ms"))
     assert rows["four_bits"][3] == "24.8 %", "about 4 of 16 bits"

@@ -55,10 +55,10 @@ def test_the_error_of_normal_values_is_small_at_any_scale(bits: float, limit: fl
     assert relative_error(x, rounded(x, bits)) < limit
 
 
-@pytest.mark.parametrize("bits", [2.5, 3, 4, 8])
-def test_a_decoded_block_is_as_large_as_its_values(bits: float) -> None:
+@pytest.mark.parametrize(("bits", "size"), [(1.5, 0.76), (2, 0.92), (2.5, 1), (3, 1), (4, 1), (8, 1)])
+def test_a_decoded_block_is_as_large_as_its_values_unless_it_has_few_bits(bits: float, size: float) -> None:
     x = normal(n=8 * BLOCK)
-    assert rounded(x, bits) @ x / (x @ x) == pytest.approx(1, abs=0.01)
+    assert rounded(x, bits) @ x / (x @ x) == pytest.approx(size, abs=0.01)
 
 
 @pytest.mark.parametrize("factor", [100, 1e5])

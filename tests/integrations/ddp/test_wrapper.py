@@ -46,13 +46,14 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: 
 
 
 def by_hand(spec: str, rank: int, steps: int, restarts: tuple[int, ...] = ()) -> list[torch.Tensor]:
-    """Return the weights after `train`, with attach and no_sync(). The plan restarts before the steps in `restarts`."""
+    """Return the weights after `train`, with attach and no_sync(). It attaches anew before the steps in `restarts`."""
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(steps):
         if t in restarts:
-            model.load_state_dict(model.state_dict())
+            relaxed.detach()
+            relaxed = loops.plan(spec).attach(model, optimizer)
         for part in range(3):
             with relaxed.no_sync() if part < 2 else nullcontext():
                 loops.backward(model, rank, 3 * t + part)
