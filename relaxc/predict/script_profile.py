@@ -32,7 +32,6 @@ class ScriptProfile(msgspec.Struct, frozen=True, kw_only=True):
     mesh_remedy: str = ""
     """How the script gets replicas if `--shards` can't split its mesh."""
     suits_local_steps: bool = False
-    suits_low_rank: bool = False
     refusal: str = ""
     """Why the script gets no prediction."""
     remedy: str = ""

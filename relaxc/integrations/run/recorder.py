@@ -288,5 +288,4 @@ def _profile_of(
         has_one_replica=is_sharded and models.shards == processes,
         mesh_remedy=models.mesh_remedy,
         suits_local_steps=models.suit_local_steps(),
-        suits_low_rank=models.suit_low_rank(),
     )
