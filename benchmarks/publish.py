@@ -6,7 +6,8 @@ Each folder of benchmarks/ that has result files also has a module `report` with
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
 - `SOURCES` maps the name of a text or a plot to its result files. Each table needs an entry. A line below the text
-  links to these files. If a spec has changed since its runs, the text or the plot says so.
+  links to these files, and names the versions that they measured.
+  If a spec has changed since its runs, the text or the plot says so.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -42,9 +43,11 @@ def documents() -> list[Path]:
 
 
 def links_to(sources: Sequence[Results], document: Path) -> str:
-    """Return the line that links from a document to result files, and names their changed specs."""
+    """Return the line that links from a document to result files, and names their versions and changed specs."""
     links = (f"[{each.path.name}]({os.path.relpath(each.path, document.parent)})" for each in sources)
-    return f"*Results: {', '.join(links)}.* {outdated_note(sources)}".rstrip()
+    versions = {tuple(map(int, row["version"].split("."))) for each in sources for row in each.rows()}
+    span = " to ".join(".".join(map(str, each)) for each in dict.fromkeys([min(versions), max(versions)]))
+    return f"*Results: {', '.join(links)}, of relaxc {span}.* {outdated_note(sources)}".rstrip()
 
 
 def with_results(document: Path, selected: Sequence[str]) -> str:

@@ -32,7 +32,7 @@ def fraction_of_ddp(row: Row) -> float:
     return float(mean(row["bytes_of_steps"][after_trial:]) / of_ddp)
 
 
-def _large_runs(rows: list[Row]) -> str:
+def large_runs() -> str:
     def cells(row: Row) -> list[str]:
         plan, link = row["plans"][-1], Link.parse(row["network"])
         return [
@@ -45,19 +45,11 @@ def _large_runs(rows: list[Row]) -> str:
         ]
 
     header = ["hosts x ranks", "link", "the autotuner's plan", "bytes relative to DDP's", "equal weights", "sockets"]
-    return table(header, map(cells, rows))
-
-
-def large_runs() -> str:
-    return _large_runs(LARGE_RUN.rows())
+    return table(header, map(cells, LARGE_RUN.rows()))
 
 
 def _largest() -> Row:
     return max(LARGE_RUN.rows(), key=lambda row: row["hosts"] * row["per_host"])
-
-
-def largest_run() -> str:
-    return _large_runs([_largest()])
 
 
 def highlight() -> str:
@@ -100,10 +92,9 @@ def members() -> str:
     return table(header, map(cells, MEMBERS.rows()))
 
 
-TEXTS = {text.__name__: text for text in (large_runs, largest_run, highlight, swarm_losses, members)}
+TEXTS = {text.__name__: text for text in (large_runs, highlight, swarm_losses, members)}
 SOURCES = {
     "large_runs": [LARGE_RUN],
-    "largest_run": [LARGE_RUN],
     "swarm_losses": [PAIRINGS],
     "members": [MEMBERS],
     "cost_of_a_rank": [RANKS],
