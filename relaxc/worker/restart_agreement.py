@@ -28,16 +28,16 @@ def gather_for_restart(worker: BaseWorker, call: str, value: Any) -> list[Any]:
     return gather_from_workers(worker, call, of_replica)
 
 
-def gather_from_workers(worker: BaseWorker, call: str, values: list[Any]) -> list[Any]:
-    """Return the `values` of all workers in one list. Collective."""
+def gather_from_workers(worker: BaseWorker, call: str, values: list[Any], is_needed: bool = True) -> list[Any]:
+    """Return the `values` of all workers in one list, or an empty list if no worker needs them. Collective."""
     with worker.connection.collective(call, reraise=True):
         worker.programs.quiesce(applies_received_rounds=False)
         groups = worker.connection.remaining_groups
         # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
         # trains on, and abort the process.
-        groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
+        groups.start_gather(needs := torch.full((groups.workers, 1), is_needed, device="cpu"), RESTART_TAG)
         groups.finish_gather(RESTART_TAG)
-        return [each for of_worker in groups.gather(values) for each in of_worker]
+        return [each for of_worker in groups.gather(values) for each in of_worker] if needs.any() else []
 
 
 def prepare_new_start(worker: BaseWorker, call: str) -> None:

@@ -200,7 +200,7 @@ def freed_in_a_child(rank: int, _workers: int) -> None:
     """An exchange of rank 1 is in flight during the fork."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(SPECS["delayed"]).attach(model, optimizer)
+    relaxed = loops.without_first_wait(loops.plan(SPECS["delayed"]).attach(model, optimizer))
     if rank == 1:
         loops.step(model, optimizer, rank, 0)
         if (child := os.fork()) == 0:

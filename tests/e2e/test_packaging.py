@@ -232,8 +232,8 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
     unpickles = re.compile(r"\bpickle\.load|torch\.load\((?!.*weights_only=True)|Lark\.load|dist\.\w+_object(_list)?\(")
     package = ROOT / "relaxc"
     assert {path.relative_to(package).as_posix() for path in package.rglob("*.py") if unpickles.search(path.read_text())} == {
-        "integrations/hsdp/equal_replicas.py", "integrations/hsdp/flat_mesh.py", "integrations/deepspeed/checkpoints.py",
-        "integrations/deepspeed/roles.py", "compiler/syntax/parser.py", "model/parameters.py",
+        "integrations/deepspeed/checkpoints.py", "integrations/deepspeed/roles.py", "compiler/syntax/parser.py",
+        "model/parameters.py",
     }  # fmt: skip
 
 

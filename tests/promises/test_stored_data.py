@@ -50,6 +50,7 @@ def resumed(rank: int, workers: int, file: Path, name: str, way: str) -> Iterato
             stack.enter_context(patch.object(agreement, "RETURN_TIME", 0))
             options["membership"] = stack.enter_context(same_members(workers))
         training.attach(SPECS[name], way == "exchange", **options)
+        torch.distributed.barrier()  # A member would skip the steps that another one makes during its state transfer.
         if way in ("state_dict", "exchange"):
             training.model.load_state_dict(saved["model"])  # attach has given all ranks the weights of rank 0
             training.relaxed.load_state_dict(saved["relaxed"])

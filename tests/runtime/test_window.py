@@ -72,6 +72,7 @@ def send_without_an_answer(rank: int, _workers: int, latency: float, bandwidth: 
     model = model_of({"a": (40 * 1024,)})
     spec = "relax gradients { compress = 8bit, route = all, delay = 1, compensate = none }"
     relaxed, optimizer = attach(model, spec, {"piece_bytes": 4096}, latency, bandwidth=bandwidth)
+    loops.without_first_wait(relaxed)
     if rank == 0:
         backward(model, rank, 0)
         until(lambda: relaxed.stats()["bytes_sent"] >= 40 * 512)

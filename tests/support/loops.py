@@ -61,6 +61,12 @@ def attach(spec: str, model: nn.Module, **settings: Any) -> AttachedPlan:
     return plan(spec).attach(model, torch.optim.SGD(model.parameters(), lr=0.0), **settings)
 
 
+def without_first_wait(relaxed: AttachedPlan) -> AttachedPlan:
+    """Let the first backward pass be like a later one, in which the workers don't compare their checkpoints."""
+    relaxed._worker.loads.uncompared = None
+    return relaxed
+
+
 def idle_step(relaxed: AttachedPlan) -> None:
     """Step the optimizer that `attach` has made. A pass without a step counts as dropped."""
     relaxed._worker.training.optimizers[0].step()

@@ -20,12 +20,13 @@ import torch
 from relaxc.build import native
 from relaxc.model.training_objects import optimizer_state
 from relaxc.plan.enums import ActionKind, OperandKind
-from relaxc.plan.equilibration import FACTORS, STACK
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import (
+    FACTORS,
     GRAD,
     RESIDUAL,
     SQUARES,
+    STACK,
     VALUE,
     WEIGHT,
     FusedKernelPlan,

@@ -24,9 +24,9 @@ from relaxc.comm.failure import first_line
 from relaxc.errors import BuildError, ModelError
 from relaxc.model.parameters import ModelParameters
 from relaxc.plan.enums import OperandKind
-from relaxc.plan.equilibration import STACK, Stack, stack_operand
+from relaxc.plan.equilibration import Stack, stack_operand
 from relaxc.plan.extents import resized
-from relaxc.plan.manifest import BodyPlan, KernelPlan, LaunchPlan, Manifest
+from relaxc.plan.manifest import STACK, BodyPlan, KernelPlan, LaunchPlan, Manifest
 from relaxc.plan.message_layout import FLOAT_BYTES, LARGE_FOR_THREAD_BLOCK, Field
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.plan_schedule import Schedule

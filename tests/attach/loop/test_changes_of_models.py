@@ -180,9 +180,8 @@ def different_settings(rank: int, _workers: int) -> None:
     with pytest.raises(ExchangeError, match=r"RX0601: .* setting of an optimizer: rank 0 has lr = 0.1,.* lr = 0.2,"):
         loops.plan(GRADIENTS).attach(model, torch.optim.SGD(model.parameters(), lr=0.1 + 0.1 * rank))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    if rank:
-        loops.step(model, optimizer, rank, 0)
-    with pytest.raises(ExchangeError, match="RX0601: the workers differ in state of an optimizer: rank 0 has none"):
+    loops.step(model, optimizer, rank, 0)
+    with pytest.raises(ExchangeError, match=r"RX0601: the workers differ in state of an optimizer: .* momentum_buffer"):
         loops.plan(GRADIENTS).attach(model, optimizer)
 
 

@@ -72,7 +72,7 @@ def on_a_ring(rank: int, workers: int) -> tuple[list[int], set[int]]:
     """Return the iterations that the loop skips, and the ranks that get reports from this worker."""
     model = loops.mlp()
     optimizer = loops.sgd(model, lr=0.01)
-    relaxed = loops.plan("dpsgd").attach(model, optimizer, check_every=0)
+    relaxed = loops.without_first_wait(loops.plan("dpsgd").attach(model, optimizer, check_every=0))
     groups, skipped = relaxed._worker.connection.groups, []
     with patch.dict(vars(groups), control=Mock(wraps=groups.control)):
         for iteration in range(28):

@@ -313,6 +313,7 @@ def step_alone(rank: int, _workers: int) -> None:
     model = wrap(normalized(0), LOCAL)
     optimizer = loops.sgd(model)
     model.attach(sample=loops.batch(0, 0)[0])  # Otherwise the first backward pass would wait for rank 0's trace.
+    loops.without_first_wait(model.relaxed)
     for turn in range(2):
         if turn == rank:
             train(model, optimizer, rank, range(2))

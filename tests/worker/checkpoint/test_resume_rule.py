@@ -100,6 +100,7 @@ def resume(rank: int, workers: int, way: str, spec: str, row: str) -> tuple[str,
             if checkpoint and "after attach" not in way and "relaxed" not in way:
                 script.load(checkpoint)
             script.attach(spec, way == "Exchange", **options)
+            dist.barrier()  # A member would skip the steps that another one makes during its state transfer.
             if "member" in way and "relaxed" in way:  # The ranks of a membership may differ from those of the pool.
                 checkpoint = of_ranks[rank := options["membership"].rank]
             if checkpoint and ("after attach" in way or "relaxed" in way):

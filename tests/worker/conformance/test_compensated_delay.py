@@ -109,7 +109,7 @@ def one_step_ahead(rank: int, workers: int) -> None:
     """Rank 0 completes its first step before rank 1 begins: the barrier would time out if the step waited."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
-    relaxed = loops.plan(SPEC).attach(model, optimizer)
+    relaxed = loops.without_first_wait(loops.plan(SPEC).attach(model, optimizer))
     if rank == 1:
         torch.distributed.barrier()
     loops.step(model, optimizer, rank, 0)

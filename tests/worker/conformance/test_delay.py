@@ -120,7 +120,7 @@ def test_zeroed_in_place(pool: Pool) -> None:
 def beside_training(rank: int, workers: int) -> None:
     """Rank 0 ends its first backward pass before rank 1 begins: it would hang if it waited for the exchange."""
     model = nn.Linear(6, 3)
-    relaxed = loops.attach("relax gradients { delay = 1, compensate = none }", model)
+    relaxed = loops.without_first_wait(loops.attach("relax gradients { delay = 1, compensate = none }", model))
     for turn in range(workers):
         if turn == rank:
             loops.backward(model, rank, 0)
