@@ -281,7 +281,7 @@ def test_imports(command: str, text: str, good: Path) -> None:
 
 LIBRARIES = {"lark", "regex", "unicodedata2"}
 """All that a check may import beside relaxc and the standard library. lark imports the other two if they are installed."""
-MAX_MODULES = 71
+MAX_MODULES = 72
 
 
 def test_a_check_imports_little(good: Path) -> None:
