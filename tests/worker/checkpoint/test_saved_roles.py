@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -136,14 +135,13 @@ def test_a_sample_overrides_the_saved_roles_and_restarts_only_if_they_matter(poo
     assert event in pool.run(resumed_with_trace, 2, spec)[0]
 
 
-def resumed_from_a_guess(rank: int, _workers: int, loading: int) -> tuple[str, bool]:
+def resumed_from_a_guess(_rank: int, _workers: int) -> tuple[str, bool]:
     guessing = Script("diloco", is_traced=False)
     guessing.train(0, SAVED)
     snapshot = guessing.snapshot()
     guessing.model.detach()
     script = Script("diloco", is_traced=True)
-    if rank < loading:
-        script.load(snapshot)
+    script.load(snapshot)
     with warned() as warnings:
         script.train(SAVED, END)
     output = script.output
@@ -151,19 +149,18 @@ def resumed_from_a_guess(rank: int, _workers: int, loading: int) -> tuple[str, b
     return output, any("had to guess" in text for text in warnings)
 
 
-def test_saved_roles_override_the_first_pass_with_a_warning_if_all_ranks_have_loaded(pool: Pool) -> None:
-    assert pool.run(resumed_from_a_guess, 2, 2)[0] == ("hidden.weight", True)
-    assert pool.run(resumed_from_a_guess, 2, 1)[0] == ("head.weight", False)
+def test_saved_roles_override_the_first_pass_with_a_warning(pool: Pool) -> None:
+    assert pool.run(resumed_from_a_guess, 2)[0] == ("hidden.weight", True)
 
 
-def only_one_has_loaded(rank: int, workers: int, spec: str, is_elastic: bool) -> list[tuple[int, str]]:
+def only_one_has_loaded(rank: int, workers: int, spec: str) -> list[tuple[int, str]]:
     """Return the iterations and the output layer after some steps. Members then repeat this in another view."""
     whole = Script(spec, is_traced=True)
     whole.train(0, SAVED)
     snapshot = whole.snapshot()
     whole.model.detach()
     found = []
-    with same_members(workers) if is_elastic else nullcontext() as membership:
+    with same_members(workers) as membership:
         script = Script(spec, is_traced=False, membership=membership)
         if rank == 1:
             script.load(snapshot)
@@ -171,22 +168,15 @@ def only_one_has_loaded(rank: int, workers: int, spec: str, is_elastic: bool) ->
             while (t := script.model.relaxed.iterations) < end:
                 script.train(t, t + 1)
             found.append((script.model.relaxed.stats()["steps"], script.output))
-            if membership is not None:
-                end_view(membership)
+            end_view(membership)
         script.model.detach()
     return found
 
 
 @pytest.mark.parametrize("spec", some_of(SPECS, "compressed", "streaming"))
 def test_members_take_the_roles_of_the_donor(pool: Pool, spec: str) -> None:
-    for (steps, first), (_, second) in pool.run(only_one_has_loaded, 2, spec, True):
+    for (steps, first), (_, second) in pool.run(only_one_has_loaded, 2, spec):
         assert steps <= END - SAVED and first == second == "head.weight"
-
-
-def test_other_ranks_all_guess_the_roles_unless_all_have_loaded(pool: Pool) -> None:
-    assert (
-        pool.run(only_one_has_loaded, 2, "diloco", False) == [[(END, "hidden.weight"), (END + 4, "hidden.weight")]] * 2
-    )
 
 
 def with_an_unknown_scaler(_rank: int, _workers: int) -> None:

@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 import zlib
+from contextlib import suppress
 from pathlib import Path
 
 import control
@@ -17,6 +18,7 @@ from torch import nn
 from waiting import until
 
 from relaxc.comm import collectives
+from relaxc.errors import WorkerLost
 from relaxc.tools.hosts import in_host
 from relaxc.worker.state.tensor_entries import entries
 
@@ -168,7 +170,7 @@ def member(job, log):
         log("step", iteration=relaxed.iterations, aborted=membership.aborted_steps, **place)
         if job.get("every") and relaxed.every(job["every"]):
             log("consensus", iteration=relaxed.iterations)
-            with relaxed.consensus():
+            with relaxed.consensus(), suppress(WorkerLost):
                 relaxed.state_dict()
         if relaxed.iterations == job.get("pauses_at"):
             until(lambda: membership.change_requested)
