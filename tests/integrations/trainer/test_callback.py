@@ -48,6 +48,8 @@ def trainer_for(case: str, folder: Path, **changes: Any) -> Any:
     model, data = trainers.tiny_gpt2(), datasets.get(case)
     if case == "lora":
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True))
+    if case == "unused":  # Weight decay would shrink it if it got a zero gradient.
+        model.spare, changes["weight_decay"] = torch.nn.Linear(16, 16), 0.5
     changes |= {
         "bf16": {"bf16": True},
         "evaluation": {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2},
@@ -156,7 +158,7 @@ CASES = ["plain", "lora", "stream", "bf16", "scaler", "evaluation", "few micro-b
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("case", [*CASES, "trl"])
+@pytest.mark.parametrize("case", [*CASES, "unused", "trl"])
 def test_hosts_that_fail_and_join_train_as_one_host_does(pool: Pool, tmp_path: Path, case: str) -> None:
     if case == "trl" and not find_spec("trl"):
         pytest.skip("needs `pip install trl`")
