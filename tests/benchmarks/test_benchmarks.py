@@ -174,7 +174,7 @@ def test_each_saved_run_names_its_version_and_its_commit() -> None:
 
 
 def test_each_table_of_results_has_rows_and_links_to_its_runs() -> None:
-    without_own_runs = {"convergence.tasks", "convergence.fewer_peers", "convergence.clauses"}
+    without_own_runs = {"convergence.tasks", "convergence.clauses"}
     for path in publish.documents():
         for block in publish.BLOCK.finditer(path.read_text()):
             name = f"{block['folder']}.{block['name']}"

@@ -168,7 +168,7 @@ def test_the_callbacks_of_trainer_get_the_metrics(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_guide_shows_the_output_of_predict(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
-    page = ROOT / "docs" / "how-to" / "choose-a-spec.md"
+    page = ROOT / "docs" / "how-to" / "predict.md"
     save(next(block for block in blocks(page) if block.file == "mine.py"), tmp_path / "mine.py")
     (command,) = re.findall(r"^relaxc predict .*--model.*", page.read_text(), re.MULTILINE)
     (shown,) = (block.text.removesuffix("...\n") for block in blocks(page) if "hosts would" in block.text)

@@ -1,4 +1,4 @@
-"""The recipes of docs/how-to/multi-host.md run on Slurm and on Ray.
+"""The recipes of docs/how-to/launchers.md run on Slurm and on Ray.
 
 The machines are emulated hosts, each with its own name and temporary folder. Each command has its own namespace of
 processes, so its daemons end with it.
@@ -27,7 +27,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs" / "how-to" / "multi-host.md").read_text()
+PAGE = (ROOT / "docs" / "how-to" / "launchers.md").read_text()
 RECIPES = {
     note: text.replace("relaxc run --", "relaxc run --spec four_bits --")
     for note, text in re.findall(r"<!-- (?:file|not run): ([^\n]*) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)

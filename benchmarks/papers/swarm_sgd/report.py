@@ -69,10 +69,6 @@ def alone() -> str:
     return f"One worker alone, with all the data: {_outcome(ALONE)}."
 
 
-def median_seconds(algorithm: str, kind: str) -> float:
-    return median(map(seconds, straggler_runs(algorithm, kind)))
-
-
 def stragglers() -> str:
     def cell(name: str, kind: str) -> str:
         times = [seconds(run) for run in straggler_runs(name, kind)]
@@ -80,16 +76,6 @@ def stragglers() -> str:
 
     rows = ([case.label, *(cell(name, kind) for name in STRAGGLER_ALGORITHMS)] for kind, case in STRAGGLERS.items())
     return table([f"{GRAPH_WORKERS} workers", *map(_name, STRAGGLER_ALGORITHMS)], rows)
-
-
-def one_straggler() -> str:
-    """Return the sentence with which the guides describe the gain from asynchronous training."""
-    swarm, local, ddp = (median_seconds(name, "persistent") for name in STRAGGLER_ALGORITHMS)
-    return (
-        f"If one of {GRAPH_WORKERS} workers is {STRAGGLERS['persistent'].slowdown} times as slow, `swarm` reaches the "
-        f"target loss after {swarm:.0f} s, `local_sgd` after {local:.0f} s, and DDP after {ddp:.0f} s. Without the "
-        f"straggler, DDP takes {median_seconds(DDP, 'none'):.0f} s."
-    )
 
 
 def graphs() -> str:
@@ -203,13 +189,10 @@ def plot_graphs(figure: Figure) -> None:
 TEXTS = {
     "iid": partial(by_workers, "equal"),
     "non_iid": partial(by_workers, "divided"),
-    **{
-        text.__name__: text
-        for text in (alone, stragglers, one_straggler, graphs, steps, own_losses, rates, doubled_rates, load)
-    },
+    **{text.__name__: text for text in (alone, stragglers, graphs, steps, own_losses, rates, doubled_rates, load)},
 }
 SOURCES = {
-    **{name: [RESULTS] for name in ("iid", "non_iid", "stragglers", "one_straggler", "graphs", "steps", "own_losses")},
+    **{name: [RESULTS] for name in ("iid", "non_iid", "stragglers", "graphs", "steps", "own_losses")},
     "rates": [SEARCHES],
 }
 PLOTS = {"swarm-seconds": plot_seconds, "swarm-curves": plot_algorithms, "swarm-graphs": plot_graphs}
