@@ -56,8 +56,8 @@ class CheckedWorker:
             self._means[index] = gradient
             if index in self._rows:
                 self._samples[index] = _sample(gradient).clone()
-            growth = LARGEST_GROWTH * self._largest_scale(index)
-            self._peaks.append(growth * _peak(gradient))  # This is inf if quantizing could overflow.
+            limit = LARGEST_GROWTH * _peak(gradient)  # This is inf if quantizing could overflow.
+            self._peaks.append(self._largest_scale(index) * limit.float())  # The kernels scale f16 in f32, too.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:

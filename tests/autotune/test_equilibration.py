@@ -15,6 +15,7 @@ from simulated_link import TORCH, simulated_link
 from weak_rows import PRECISE, SPEC, Weights, gradient, worst_error
 
 import relaxc
+from relaxc.autotune.check import CheckedWorker
 
 
 def autotuned(rank: int, workers: int, hosts: str, is_sharded: bool) -> None:
@@ -63,3 +64,30 @@ def with_rows_that_recover(rank: int, _workers: int) -> None:
 
 def test_the_quantization_error_of_scaled_rows_does_not_fail_the_trial(pool: Pool) -> None:
     pool.run(with_rows_that_recover, 2)
+
+
+def with_large_f16_gradients(rank: int, _workers: int) -> None:
+    """The scaled gradients exceed the range of f16. From the third step of the trial on, the means are doubled."""
+    plan, draw, plans = loops.plan(SPEC), torch.Generator().manual_seed(rank), []
+    finish = CheckedWorker.finish
+
+    def doubling(checked: CheckedWorker) -> object:
+        created = finish(checked)
+        for mean in checked._means.values() if plans.count("four_bits") >= 3 else ():
+            mean.mul_(2)
+        return created
+
+    with simulated_link("ab", SLOW_LINK) as link, patch("loops.plan", return_value=plan):
+        model = relaxc.DistributedDataParallel(Weights().half())
+        with patch.object(CheckedWorker, "finish", doubling):
+            while plans.count("four_bits") < 12 and len(plans) < 40:
+                given = 100 * torch.randn(weak_rows.SHAPE, generator=draw)
+                given[1::2] /= 10_000
+                model.zero_grad()
+                model({"matrix": given.half()}).backward()
+                plans.append(link.plan)
+        assert in_order(plans) == [TORCH, "four_bits", TORCH], link.lines
+
+
+def test_the_trial_checks_the_means_of_f16_gradients_with_large_scales(pool: Pool) -> None:
+    pool.run(with_large_f16_gradients, 2)

@@ -23,6 +23,8 @@ from guarantees import (
 from pool import Pool
 from torch import nn
 
+from relaxc.plan.equilibration import PERIOD
+
 pytestmark = pytest.mark.every_case
 STEPS, CORRUPT_STEP = 48, 12
 MAX_NORM, LARGE_NORM = 2, 10
@@ -79,3 +81,26 @@ def test_a_corrupt_batch_costs_about_one_step(pool: Pool, spec: str, corruption:
 def test_the_same_holds_in_elastic_training(pool: Pool, spec: str, corruption: str) -> None:
     skip_if_lacked(spec, "corrupt batches")
     check(pool, spec, "elastic", corruption)
+
+
+def norms_after_a_spike(rank: int, _workers: int, spec: str, spike: int) -> list[float]:
+    """Each batch uses a quarter of the rows, so that some rows are measured for the first time in each measurement."""
+    torch.manual_seed(0)
+    table, targets, norms = nn.Embedding(1024, 32), torch.randn(1024, 32), []
+    optimizer = torch.optim.SGD(table.parameters(), lr=0.0)
+    torch.manual_seed(1 + rank)
+    with distributed(table, optimizer, spec, "wrapper") as model:
+        for step in range(spike + 4):
+            rows, factor = torch.randint(1024, (256,)), 1e4 if (rank, step) == (1, spike) else 1
+            nn.functional.mse_loss(model(rows), factor * targets[rows]).backward()
+            norms.append(float(table.weight.grad.norm()))
+            optimizer.step()
+            optimizer.zero_grad()
+    return norms[spike + 1 :]
+
+
+@pytest.mark.parametrize("spike", [0, 1, PERIOD])
+@pytest.mark.parametrize("spec", ["two_bits", "four_bits"])
+def test_a_spike_does_not_return_after_a_step_that_measures_the_scales(pool: Pool, spec: str, spike: int) -> None:
+    found, expected = (pool.run(norms_after_a_spike, WORKERS, each, spike)[0] for each in (spec, DDP))
+    assert found == pytest.approx(expected, rel=0.2)
