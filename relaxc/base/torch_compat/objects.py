@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch._compile import _disable_dynamo as never_compiled
 
 __all__ = ["never_compiled"]
@@ -62,3 +62,9 @@ def has_scaled(scaler: Any) -> bool:
 def is_of_replicate(module: nn.Module) -> bool:
     """Whether DDP's argument `module` comes from replicate(), which wraps a list of parameters and hides the model."""
     return type(module) is nn.ParameterList
+
+
+def exchanges_any(wrapper: nn.parallel.DistributedDataParallel, parameters: Iterable[Tensor]) -> bool:
+    """Whether DDP sends the gradient of one of these parameters to another process."""
+    trained = {id(parameter) for parameter in wrapper._module_parameters if parameter.requires_grad}
+    return wrapper.process_group.size() > 1 and not trained.isdisjoint(map(id, parameters))

@@ -263,13 +263,18 @@ class SecondSequence:
         """Do nothing, since the first update creates the state."""
 
     def post_update(self) -> None:
-        if any(isinstance(state, Mapping) and "z" in state for state in self._optimizer.state.values()):
+        if _has_key("z", self._optimizer.state):
             raise ModelError(
                 "RX0474",
                 f"{type(self._optimizer).__name__} keeps a second sequence of weights as 'z', as schedule-free "
                 "optimizers do. This plan doesn't average it, so the weights after optimizer.eval() would be wrong",
                 "take a plan of `relax gradients`, such as two_bits, or an ordinary optimizer",
             )
+
+
+def _has_key(key: str, state: object) -> bool:
+    """Whether a mapping has this key at any depth. Some optimizers nest the state of a parameter."""
+    return isinstance(state, Mapping) and (key in state or any(_has_key(key, each) for each in state.values()))
 
 
 class BlockingCalls:

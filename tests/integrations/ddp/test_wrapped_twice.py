@@ -10,6 +10,7 @@ from families import FAMILIES
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
+from torch.distributed._composable import replicate
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 import relaxc
@@ -35,6 +36,21 @@ def test_a_second_wrapper_is_refused(pool: Pool, entry: str, is_compiled: bool) 
     pool.run(wrapped_twice, 2, entry, is_compiled)
 
 
+def wrapped_after_attach(rank: int, _workers: int, how: str) -> None:
+    model = loops.mlp()
+    loops.plan(FAMILIES["compressed"]).attach(model, loops.sgd(model))
+    called = replicate(model) if how == "replicate" else nn.Sequential(TorchDDP(model[:2]), TorchDDP(model[2:]))
+    try:
+        assert "twice" in loops.refused("RX0403", lambda: loops.backward(called, rank, 0))
+    finally:
+        TorchDDP._active_ddp_module = None  # replicate() leaves it set after an error.
+
+
+@pytest.mark.parametrize("how", ["replicate", "parts"])
+def test_a_wrapper_that_calls_only_the_parts_of_an_attached_model_is_refused(pool: Pool, how: str) -> None:
+    pool.run(wrapped_after_attach, 2, how)
+
+
 class WithOwnWrapper(nn.Module):
     """Calls a wrapper that is no submodule, so the outer DDP doesn't train its parameters."""
 
@@ -57,6 +73,26 @@ def with_other_parameters(rank: int, workers: int) -> None:
 
 def test_a_wrapper_may_call_a_wrapper_with_other_parameters(pool: Pool) -> None:
     pool.run(with_other_parameters, 2)
+
+
+def with_attached_teacher(rank: int, workers: int, is_compiled: bool) -> None:
+    teacher, student = loops.mlp(), loops.mlp()
+    relaxed = loops.plan(FAMILIES["compressed"]).attach(teacher, loops.sgd(teacher))
+
+    def distil(_student: nn.Module, inputs: tuple, output: torch.Tensor) -> torch.Tensor:
+        with torch.no_grad():
+            target = teacher(*inputs)
+        return output - target
+
+    student.register_forward_hook(distil)
+    loops.backward(torch.compile(TorchDDP(student), backend="eager") if is_compiled else TorchDDP(student), rank, 0)
+    loops.same(*loops.everywhere(loops.gradients(student), workers))
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=SLOW)])
+def test_a_wrapper_may_call_an_attached_model_with_other_parameters(pool: Pool, is_compiled: bool) -> None:
+    pool.run(with_attached_teacher, 2, is_compiled)
 
 
 def unchanged_script(_rank: int, _workers: int) -> list[str]:
