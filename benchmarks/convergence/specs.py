@@ -8,7 +8,7 @@ DEFAULT = tuple(candidate.spec for candidate in CANDIDATES)
 RECOMMENDED = {
     "late_updates": "if the default is still communication-bound, preferably with IID data",
     "late_signs": "if even `late_updates` is communication-bound",
-    "low_rank": "to fine-tune a large transformer at 2 Gbit/s or less; it fails on targets of very unequal sizes",
+    "low_rank": "to fine-tune a large transformer at 2 Gbit/s or less; it fails on unnormalized regression targets",
 }
 """The specs that the guides recommend for `--spec`, each with the situation that it is for."""
 RING = "compress=8bit, topology=ring, delay=2"

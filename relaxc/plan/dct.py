@@ -5,9 +5,9 @@ one matrix, and the remaining elements another one with a single row. So n eleme
 is sent. A matrix is transformed along its rows and then along its columns; the inverse starts with the columns. Each
 result is a sum in ascending order that starts from +0, in the type of the arithmetic and without fused multiply-add.
 
-Coefficient (k, j) of length n is sqrt((1 if k == 0 else 2) / n) * cos(pi * (2 j + 1) k / (2 n)). It is computed in f64
-by the operations below, which all processors round alike, and rounded once. runtime/relaxrt/cpu/dct.h does the same in
-C++.
+Coefficient (k, j) of length n is sqrt((1 if k == 0 else 2) / n) * cos(pi * (2 j + 1) k / (2 n)). Libraries differ in
+the last bits of a cosine, so it is computed in f64 by the operations below, which all processors round alike, and
+rounded once. runtime/relaxrt/cpu/dct.h does the same in C++.
 """
 
 from __future__ import annotations
