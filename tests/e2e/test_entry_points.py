@@ -1,4 +1,4 @@
-"""Each spec of the library, and each line of the table in the language's reference, trains by each entry point.
+"""Each spec of the library, and each combination of bare clauses, trains by each entry point.
 
 The entry points are `relaxc run --spec`, the wrapper with a compiled folder, and `attach`. Each case runs until the
 workers have learned from each other.
@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 import runpy
+from itertools import product
 from pathlib import Path
 
 import pytest
 from cases import some_of
-from folders import DDP_SCRIPTS, ROOT
+from folders import DDP_SCRIPTS
 from forked_python import forked_python
 from pool import Pool
 from torchrun import on_two_workers
@@ -22,14 +23,12 @@ from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 
 SCRIPT = DDP_SCRIPTS / "until_exchange.py"
-LINES = re.findall(
-    r"^\| `(compress=[^`]*)` \| `relax ", (ROOT / "docs/reference/language.md").read_text(), re.MULTILINE
-)
+TOPOLOGIES = ["", *(f"topology={name}, " for name in ("ring", "random_pairs", "shift_one", "one_peer_exponential"))]
+LINES = [
+    f"compress={codec}, {topology}delay={delay}"
+    for codec, topology, delay in product(("8bit", "4bit", "none"), TOPOLOGIES, (0, 2, "async"))
+]
 SPECS = [*library.specs(), *LINES]
-
-
-def test_the_table_has_all_its_lines() -> None:
-    assert len(set(LINES)) == 45
 
 
 # --- relaxc run

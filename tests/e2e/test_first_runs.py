@@ -35,10 +35,12 @@ def run_command_of_readme(link: str, awaited: str, options: str = "", **variable
     )
     skip_without_hosts()
     with linked_hosts(2, Link.parse(link)) as hosts:
-        variables |= {"PATH": PATH, "FIRST": hosts.address(0)}
+        variables |= {"PATH": PATH, "MASTER_ADDR": hosts.address(0)}
         shell = ["sh", "-c", command]
-        first = hosts.spawn(0, shell, env=variables | {"N": "0"}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        second = hosts.spawn(1, shell, env=variables | {"N": "1"})
+        first = hosts.spawn(
+            0, shell, env=variables | {"NODE_RANK": "0"}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+        second = hosts.spawn(1, shell, env=variables | {"NODE_RANK": "1"})
         (watchdog := threading.Timer(HANG, hosts.close)).start()
         try:
             with first.stdout:
