@@ -20,12 +20,14 @@ class OldViews:
         self._store = store
         self._view = 0
         self._keys: list[str] = []
+        self._can_list = True
 
     def delete_some(self, view: int) -> None:
         """Delete some keys of the views before number `view`. Raises StoreLostError."""
-        if view != self._view:
+        if view != self._view and self._can_list:
+            self._can_list = False  # The store of an older torch answers this request by closing the connection.
             self._keys = [key for key in self._store.list_keys() if _is_old(key, view)]
-            self._view = view
+            self._view, self._can_list = view, True
         end = time.monotonic() + SECONDS_PER_CALL
         while self._keys and time.monotonic() < end:
             self._store.delete(self._keys.pop())
