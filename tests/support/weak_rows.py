@@ -104,7 +104,9 @@ def means_of_each_kind(rank: int, plan: object, steps: int, device: object = "cp
     relaxed = plan.attach(model, optimizer, **options)
     for number in range(steps):
         model(gradients_of_each_kind(rank, number)).backward()
-        means.append({name: p.grad.to("cpu", torch.float64, copy=True) for name, p in model.named_parameters()})
+        # A single worker that doesn't use a parameter leaves its gradient None.
+        found = {name: torch.zeros_like(p) if p.grad is None else p.grad for name, p in model.named_parameters()}
+        means.append({name: mean.to("cpu", torch.float64, copy=True) for name, mean in found.items()})
         model.zero_grad(set_to_none=False)
         optimizer.step()
         model.zero_grad()
