@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo as never_compiled
 
@@ -68,3 +69,8 @@ def exchanges_any(wrapper: nn.parallel.DistributedDataParallel, parameters: Iter
     """Whether DDP sends the gradient of one of these parameters to another process."""
     trained = {id(parameter) for parameter in wrapper._module_parameters if parameter.requires_grad}
     return wrapper.process_group.size() > 1 and not trained.isdisjoint(map(id, parameters))
+
+
+def is_scripted(module: nn.Module) -> bool:
+    """Whether a module is one of TorchScript, which takes no hooks. A future torch may lack TorchScript."""
+    return isinstance(module, getattr(getattr(torch, "jit", None), "ScriptModule", ()))

@@ -59,6 +59,7 @@ def with_scripted_activation(rank: int, workers: int) -> None:
     relaxed.detach()
 
 
+@pytest.mark.skipif(not hasattr(torch, "jit"), reason="needs TorchScript")
 def test_the_check_of_the_parts_skips_a_part_that_takes_no_hooks(pool: Pool) -> None:
     pool.run(with_scripted_activation, 2)
 
