@@ -51,19 +51,6 @@ def test_a_wrapper_that_calls_only_the_parts_of_an_attached_model_is_refused(poo
     pool.run(wrapped_after_attach, 2, how)
 
 
-def with_scripted_activation(rank: int, workers: int) -> None:
-    model = nn.Sequential(loops.mlp(), torch.jit.script(nn.Tanh()))
-    relaxed = loops.plan(FAMILIES["compressed"]).attach(model, loops.sgd(model))
-    loops.backward(model, rank, 0)
-    loops.same(*loops.everywhere(loops.gradients(model), workers))
-    relaxed.detach()
-
-
-@pytest.mark.skipif(not hasattr(torch, "jit"), reason="needs TorchScript")
-def test_the_check_of_the_parts_skips_a_part_that_takes_no_hooks(pool: Pool) -> None:
-    pool.run(with_scripted_activation, 2)
-
-
 class WithOwnWrapper(nn.Module):
     """Calls a wrapper that is no submodule, so the outer DDP doesn't train its parameters."""
 

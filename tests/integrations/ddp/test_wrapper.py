@@ -411,6 +411,27 @@ def test_a_module_of_torchscript_is_refused_only_if_it_trains(pool: Pool) -> Non
     pool.run(with_torchscript, 2)
 
 
+def with_frozen_torchscript(rank: int, _workers: int, spec: str, is_wrapped: bool) -> None:
+    def weights_after_training(convert: Any) -> list[torch.Tensor]:
+        model = nn.Sequential(loops.mlp(), convert(nn.Linear(3, 3).requires_grad_(False)), convert(nn.Identity()))
+        optimizer = loops.sgd(model)
+        relaxed = wrap(model, spec) if is_wrapped else loops.plan(spec).attach(model, optimizer)
+        for step in range(4):
+            loops.step(relaxed if is_wrapped else model, optimizer, rank, step)
+        weights = [weight.clone() for weight in model.state_dict().values()]
+        relaxed.detach()
+        return weights
+
+    loops.close(weights_after_training(torch.jit.script), weights_after_training(lambda module: module))
+
+
+@needs_torchscript
+@pytest.mark.parametrize("is_wrapped", [False, True], ids=["attach", "wrapper"])
+@pytest.mark.parametrize("spec", SYNCHRONOUS)
+def test_a_module_of_torchscript_that_does_not_train_changes_nothing(pool: Pool, spec: str, is_wrapped: bool) -> None:
+    pool.run(with_frozen_torchscript, 2, spec, is_wrapped)
+
+
 def without_torchscript(_rank: int, _workers: int) -> None:
     model = loops.mlp()
     plan, optimizer = loops.plan(LOCAL), loops.sgd(model)
