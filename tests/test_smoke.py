@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS
+from ports import free_port
 from waiting import HANG
 
 pytestmark = [pytest.mark.slow, pytest.mark.optimized]  # All processes start anew, and compile as they do for users.
@@ -59,7 +60,7 @@ def run(command: str, folder: Path) -> str:
 
 def train(folder: Path) -> tuple[list[float], str]:
     """Run the script on two workers. Return the final weights of both, and the output."""
-    output = run("torchrun --standalone --nproc-per-node 2 train.py", folder)
+    output = run(f"torchrun --master-port {free_port()} --nproc-per-node 2 train.py", folder)
     return [float(weight) for rank in "01" for weight in (folder / f"weights{rank}.txt").read_text().split()], output
 
 

@@ -16,6 +16,7 @@ from cases import some_of
 from folders import DDP_SCRIPTS
 from forked_python import forked_python
 from pool import Pool
+from ports import free_port
 from torchrun import on_two_workers
 
 import relaxc
@@ -43,8 +44,8 @@ def check_command(spec: str, command: list[str], capfd: pytest.CaptureFixture[st
 
 
 def test_an_asynchronous_line_trains_under_torchrun(capfd: pytest.CaptureFixture[str]) -> None:
-    torchrun = [*forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPT)]
-    check_command("compress=8bit, topology=ring, delay=async", torchrun, capfd)
+    torchrun = [*forked_python(), "-m", "torch.distributed.run", f"--master-port={free_port()}", "--nproc-per-node=2"]
+    check_command("compress=8bit, topology=ring, delay=async", [*torchrun, str(SCRIPT)], capfd)
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from pathlib import Path
 import gpu
 import pytest
 from launches import launch
+from ports import free_port
 
 from relaxc.build.runtime_library import build_runtime
 
@@ -33,7 +34,7 @@ def test_a_named_spec_trains_with_only_the_runtime_and_no_compiler(
 ) -> None:
     gpu.needs_devices(2)
     monkeypatch.setenv("CXX", "false")
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--master-port={free_port()}", "--nproc-per-node=2"]
     command = [*RELAXC, "run", "--spec", "late_updates", "--", *torchrun, SCRIPTS / "few_steps.py"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

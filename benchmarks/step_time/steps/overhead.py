@@ -20,6 +20,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.fsdp import fully_shard
 
 from benchmarks.support.results import Results, Row
+from relaxc.tools.hosts.hosts import loopback_hosts
 
 RESULTS = Results.beside(__file__)
 MODELS = ("DDP", "DDP with the hook for float16", "FSDP2 with 2 replicas")
@@ -58,11 +59,11 @@ def train(name: str) -> tuple[float, int]:
 
 def run(prefix: list[str]) -> dict[str, list]:
     """Run the script in two processes, and return the result of `train` for each model."""
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, loopback_hosts(1) as host:
         file = Path(folder, "result.json")
         environment = os.environ | {"PATH": folder, "CXX": "", "RELAXC_CACHE": folder, "OMP_NUM_THREADS": "1"}
-        launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-        subprocess.run([*prefix, *launcher, "-m", __name__, file], check=True, env=environment)
+        launcher = [sys.executable, "-m", "torch.distributed.run", f"--master-port={host.free_port()}"]
+        subprocess.run([*prefix, *launcher, "--nproc-per-node=2", "-m", __name__, file], check=True, env=environment)
         return json.loads(file.read_text())
 
 

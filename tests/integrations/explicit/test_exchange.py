@@ -19,6 +19,7 @@ from explicit_ways import compare_ways
 from forked_python import forked_python
 from log_lines import logged
 from pool import Pool
+from ports import free_port
 from pretended_hosts import on_host
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
@@ -198,11 +199,8 @@ def test_a_script_makes_it_early_and_ends_without_a_wait_and_nothing_is_patched(
     monkeypatch.chdir(tmp_path)
     Path("script.py").write_text(SCRIPT)
     assert status(["compile", SPEC, "-o", "plan"]) == 0
-    output = output_of(
-        start_command(
-            *forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "script.py"
-        )
-    )
+    launcher = ["-m", "torch.distributed.run", f"--master-port={free_port()}", "--nproc-per-node=2"]
+    output = output_of(start_command(*forked_python(), *launcher, "script.py"))
     assert output.count("mean 0.5") == 2 and "of DDP's bytes" in output and "Traceback" not in output, output
 
 

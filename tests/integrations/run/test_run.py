@@ -335,6 +335,7 @@ dist.barrier()
 def test_two_wrappers_that_accumulate_have_one_summary_of_their_micro_batches() -> None:
     Path("train.py").write_text(TWO_WRAPPERS)
     options = ["--spec", "compress=8bit", "--report", "report.json"]
+    # Many users start torchrun with --standalone. It opens an unsafe port, so no other test does.
     command = [*forked_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
     output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
     assert re.findall(r"relaxc: (\S+ 1 to \d+: [^,]*)", output) == [

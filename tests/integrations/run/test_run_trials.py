@@ -11,6 +11,7 @@ import pytest
 import torch.distributed as dist
 from folders import DDP_SCRIPTS
 from forked_python import forked_python
+from ports import free_port
 from torchrun import on_two_workers, output_of, start, start_command, torchrun
 
 
@@ -41,8 +42,9 @@ def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
 ) -> None:
     monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
-    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(DDP_SCRIPTS / "short.py")]
-    output = relaxc_run([*forked_python(), *launcher], "--report", str(file := tmp_path / "report.json"))
+    launcher = ["-m", "torch.distributed.run", f"--master-port={free_port()}", "--nproc-per-node=2"]
+    command = [*forked_python(), *launcher, str(DDP_SCRIPTS / "short.py")]
+    output = relaxc_run(command, "--report", str(file := tmp_path / "report.json"))
     report = json.loads(file.read_text())
     waiter = "limited by .*: it" if report["plans"][0]["bottleneck"] else "and rank 0"
     line = rf"relaxc: steps 1 to 6: torch's DDP, .* per step, {waiter} waits \d.* for the network"
