@@ -16,8 +16,9 @@ def saved() -> SavedRuns:
 
 
 @pytest.mark.parametrize("spec", [*DEFAULT, "late_updates"])
-def test_the_small_tasks_and_the_stress_tests_have_runs_of_the_current_spec(saved: SavedRuns, spec: str) -> None:
-    assert not saved.mark(spec, (*SMALL, *STRESS_TESTS)), "run `make bench-convergence`"
+def test_the_tasks_of_the_targets_have_runs_of_the_current_spec(saved: SavedRuns, spec: str) -> None:
+    tasks = ORDINARY if spec in DEFAULT else SMALL
+    assert not saved.mark(spec, (*tasks, *STRESS_TESTS)), "run `make bench-convergence`"
 
 
 @pytest.mark.parametrize("task", UNEVEN, ids=lambda task: task.name)
@@ -28,7 +29,6 @@ def test_two_bits_trains_weak_rows_minor_losses_and_regressions(saved: SavedRuns
 def test_two_bits_needs_few_extra_steps_on_each_ordinary_task(saved: SavedRuns) -> None:
     found = saved_efficiencies(saved, "two_bits")
     values = [found[task.name] for task in ORDINARY]
-    assert {task.name for task in ORDINARY if saved.mark("two_bits", [task])} <= {"smollm2"}  # It needs 17 GB.
     assert median(values) >= 0.97 and min(values) >= 0.92
 
 
