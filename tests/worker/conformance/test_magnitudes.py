@@ -124,16 +124,18 @@ def test_a_cast_that_overflows(pool: Pool) -> None:
 
 TWO_ROUNDINGS = 1.15**2 - 1
 """The largest relative error of a large element in a mean with `fitted`."""
+LARGEST_BY_SPEC = {"relax gradients { compress = fitted(3), feedback = capped }": 1e37, "three_bits": 1e30}
+"""The scales of `three_bits` enlarge the weak columns, so limits.md promises less for it."""
 
 
-def extremes_of_type(rank: int, workers: int, dtype: torch.dtype) -> None:
+def extremes_of_type(rank: int, workers: int, spec: str, dtype: torch.dtype) -> None:
     """Each gradient is followed by an ordinary one, in which the capped residuals must stay small."""
     limits, ones = torch.finfo(dtype), torch.ones(1, ELEMENTS, dtype=dtype)
     ordinary = torch.linspace(0.5, 1.5, ELEMENTS).to(dtype) * ones
-    large, spike = min(limits.max / 2, 1e37), ordinary.clone()
+    large, spike = min(limits.max / 2, LARGEST_BY_SPEC[spec]), ordinary.clone()
     spike[0, 5] = large
     model = flat_model().to(dtype)
-    relaxed = loops.attach("three_bits", model)
+    relaxed = loops.attach(spec, model)
     gradients = {
         "zeros": 0 * ones, "constant": -3.25 * ones, "spike": spike, "large": large * ones, "denormal": limits.tiny / 4 * ones,
         "largest": limits.max * ones, "infinite": ordinary * (math.inf if rank else 1), "nan": ordinary * (1 if rank else math.nan),
@@ -155,6 +157,8 @@ def extremes_of_type(rank: int, workers: int, dtype: torch.dtype) -> None:
     relaxed.detach()
 
 
+@pytest.mark.every_case
+@pytest.mark.parametrize("spec", LARGEST_BY_SPEC)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-def test_the_default_takes_the_extremes_of_each_type(pool: Pool, dtype: torch.dtype) -> None:
-    pool.run(extremes_of_type, 3, dtype)
+def test_the_default_takes_the_extremes_of_each_type(pool: Pool, spec: str, dtype: torch.dtype) -> None:
+    pool.run(extremes_of_type, 3, spec, dtype)

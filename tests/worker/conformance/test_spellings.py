@@ -25,7 +25,7 @@ def trained(statements: str, rank: int, clip: bool = False) -> tuple[list[torch.
     for iteration in range(3):
         for part in range(2):
             model["used"](loops.batch(rank, 2 * iteration + part)[0].bfloat16()).mean().backward()
-        assert not model["unused"].weight.grad.any()
+        assert model["unused"].weight.grad is None
         if clip:
             nn.utils.clip_grad_norm_(model.parameters(), 0.01)
         optimizer.step()
