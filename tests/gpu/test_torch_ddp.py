@@ -36,7 +36,7 @@ DIFFERENCES = [
     ("native_mixed_precision", [NAMED], "RX0457: no plan can serve DDP's argument mixed_precision"),
     ("skip_all_reduce_unused", [NAMED], "RX0457: no plan can serve DDP's argument skip_all_reduce_unused_params"),
     ("ignore_params|param_to_name_mapping$", [NAMED], "RX0457: DDP is told to ignore parameter"),
-    ("static_graph_nested_types", [NAMED], "RX0403: the model is wrapped by DistributedDataParallel"),
+    ("static_graph_nested_types", [NAMED], "RX0403: the model is wrapped in DistributedDataParallel twice"),
     # The private `_get_ddp_logging_data()` doesn't name the script's hook, since DDP calls only relaxc's hook.
     ("comm_hook_logging", BOTH, "None is not allreduce_hook"),
     # This test of the private `_set_ddp_sink_clone()` forbids `clone`, which a plan calls when it connects.
