@@ -171,6 +171,7 @@ def read_parameters(
     `trained` parameters are by default the parameters that require gradients.
     """
     _refuse_wrapped(model)
+    refuse_repeated_parameters(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
     ids = set(map(id, (tensor for _, tensor in named if tensor.requires_grad) if trained is None else trained))
     for name, tensor in named:
@@ -187,6 +188,22 @@ def read_parameters(
     frozen = tuple((name, tensor) for name, tensor in named if id(tensor) not in ids)
     tensors = {name: tensor for name, tensor in named if id(tensor) in ids}
     return replace(describe_parameters(tensors, roles_of(model, trace)), frozen=frozen)
+
+
+def repeated_parameter_error(model: nn.Module) -> ModelError | None:
+    """Return an error if an override of `named_parameters` yields a name or a parameter twice, or else None."""
+    seen: set[object] = set()
+    for name, parameter in model.named_parameters():
+        if not seen.isdisjoint((name, id(parameter))):
+            message = f"the model's named_parameters() repeats the name {name} or its parameter"
+            return ModelError("RX0457", message, "let it yield each parameter once, and with its own name")
+        seen.update((name, id(parameter)))
+    return None
+
+
+def refuse_repeated_parameters(model: nn.Module) -> None:
+    if error := repeated_parameter_error(model):
+        raise error
 
 
 def read_tensors(tensors: Mapping[str, Any], roles: Mapping[str, Any]) -> ModelParameters:

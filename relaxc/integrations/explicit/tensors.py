@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.base.torch_compat.sharded_parameter import is_sharded
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.model.parameters import dense, is_plain, local_shard
+from relaxc.model.parameters import dense, is_plain, local_shard, refuse_repeated_parameters
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.plan.manifest import ModelTrace
 from relaxc.plan.parameters import plain_name
@@ -51,6 +51,7 @@ def templates_of(model_or_tensors: nn.Module | Tensors, trace: ModelTrace | None
 
 
 def _of_model(model: nn.Module, trace: ModelTrace | None, ignored: set[str]) -> Templates:
+    refuse_repeated_parameters(model)
     trained = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad and name not in ignored}
     return Templates(dict(trained), roles_of(model, trace))
 
