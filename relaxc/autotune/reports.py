@@ -58,10 +58,12 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The bytes that a further plan would lack."""
     unsupported_reason: str = ""
     """Why no plan can train a model."""
+    matrix_optimizer: str = ""
+    """The name of an optimizer that needs a plan of FOR_MATRIX_OPTIMIZERS."""
     failure: str = ""
     """Why the proposed plan can't be built or connected."""
-    is_unchecked: bool = False
-    """Whether a model had a gradient that isn't finite in each step of the present trial."""
+    stays_non_finite: bool = False
+    """Whether a model keeps getting gradients that aren't finite with the present plan."""
     built: list[str] = []
     connected: list[str] = []
 
@@ -78,8 +80,9 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         size=reports[0].size,
         missing_memory=max(report.missing_memory for report in reports),
         unsupported_reason=next((report.unsupported_reason for report in reports if report.unsupported_reason), ""),
+        matrix_optimizer=max(report.matrix_optimizer for report in reports),
         failure=next((report.failure for report in reports if report.failure), ""),
-        is_unchecked=any(report.is_unchecked for report in reports),
+        stays_non_finite=any(report.stays_non_finite for report in reports),
         built=sorted(set.intersection(*(set(report.built) for report in reports))),
         connected=sorted(set.intersection(*(set(report.connected) for report in reports))),
     )

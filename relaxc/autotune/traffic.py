@@ -17,7 +17,7 @@ from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts_as_workers import Placement
-from relaxc.plan.schedule.mean_bytes import all_reduce_bytes
+from relaxc.plan.schedule.mean_bytes import all_reduce_bytes, broadcast_bytes
 from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds
 
 
@@ -39,6 +39,10 @@ class ReplicaLayout:
     def torch_bytes(self, gradient_bytes: int) -> float:
         """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard."""
         return all_reduce_bytes(self.shards * gradient_bytes, self.replicas, self.hosts, self.has_nccl)
+
+    def broadcast_bytes(self, buffer_bytes: int) -> float:
+        """Return the bytes that leave the host of rank 0 if DDP broadcasts `buffer_bytes`."""
+        return broadcast_bytes(buffer_bytes, self.replicas, self.replicas // self.hosts, self.has_nccl)
 
 
 def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:
@@ -80,12 +84,14 @@ class ExchangeSize(msgspec.Struct, frozen=True):
     hosts: int
     has_gpu_kernels: bool
     per_host: int = 1
+    buffer_bytes: float = 0.0
 
     def workload(self, running: Candidate | None, times: TypicalStep, latency: float) -> Workload:
         """Return the workload. Its link rate is inferred from the `times` that were measured with `running`."""
         workload = Workload(
             parameters=self.parameters,
             torch_bytes=self.torch_bytes,
+            buffer_bytes=self.buffer_bytes,
             shards=self.shards,
             hosts=self.hosts,
             per_host=self.per_host,

@@ -43,6 +43,12 @@ class WatchedModel(AutotunedModel):
     def blocking(self) -> AbstractContextManager[None]:
         return nullcontext() if self.autotuner is None else self.autotuner.timer.blocking()
 
+    def broadcasting(self, size: int) -> AbstractContextManager[None]:
+        if self.autotuner is None:
+            return nullcontext()
+        self.buffer_bytes = self.layout.broadcast_bytes(size)
+        return self.autotuner.summary.broadcasting(size, self.buffer_bytes, self.torch_bytes)
+
     def before_wait(self) -> None:
         if self.autotuner is not None:
             self.autotuner.timer.begin_wait()

@@ -52,9 +52,8 @@ def load_model(option: str) -> nn.Module:
     return model
 
 
-def read_model(model: str, sample: str | None) -> tuple[Sequence[Parameter], ModelTrace]:
-    """Return the parameters of `--model`, and its trace on `--sample`. Raises UsageError, ModelError (RX04)."""
-    module = load_model(model)  # reports a missing torch, which the next imports need
+def read_model(module: nn.Module, sample: str | None) -> tuple[Sequence[Parameter], ModelTrace]:
+    """Return the parameters of a model, and its trace on `--sample`. Raises UsageError, ModelError (RX04)."""
     from relaxc.model.parameters import read_parameters
     from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
     from relaxc.plan.manifest import ModelTrace
@@ -80,10 +79,13 @@ def check_computation(computation: float | None) -> float:
 
 def profile_of(model: str, sample: str | None, seconds: float, shards: int) -> Profile:
     """Return the profile of `--model` if a step takes `seconds` on one GPU. Raises UsageError, ModelError (RX04)."""
+    module = load_model(model)  # reports a missing torch, which the next imports need
+    from relaxc.model.buffers import bytes_of
     from relaxc.model.profile import estimated_profile, with_shards
 
-    parameters, trace = read_model(model, sample)
-    return with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)
+    parameters, trace = read_model(module, sample)
+    profile = with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)
+    return profile if shards > 1 else replace(profile, buffer_bytes=bytes_of(module.buffers()))
 
 
 def count_replicas(workers: int, shards: int) -> int:

@@ -10,7 +10,7 @@ from rich.table import Table
 
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
-from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
+from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
 
@@ -28,6 +28,8 @@ class RankingReport:
     is_sharded: bool
     notes: Sequence[str]
     """The last sentences of the report, which say what was measured and assumed."""
+    buffer_size: float
+    """The bytes of the buffers that DDP broadcasts."""
     suits_local_steps: bool = True
     """If it is False, the report leaves out the specs with local steps."""
     condition: str = ""
@@ -40,7 +42,18 @@ class RankingReport:
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
         if named is not None:
             print(_paragraph(self._offer(named)), f"    {self._command(named)} -- COMMAND", sep="\n\n", end="\n\n")
+        if self._has_large_buffers:
+            from relaxc.model.buffers import broadcast_advice  # imports torch, which takes seconds
+
+            print(_paragraph(f"{broadcast_advice(self.buffer_size)}."), end="\n\n")
         print(_paragraph(*self._legend(), *self.notes))
+
+    @property
+    def _has_large_buffers(self) -> bool:
+        """Whether the autotuner's pick waits for the network, and the buffers are a notable part of its bytes."""
+        plan = self.ranking.autotuned
+        is_notable = plan.bytes > NOTABLE_FACTOR * (plan.bytes - plan.buffer_bytes)
+        return is_notable and plan.step > NOTABLE_FACTOR * self.ranking.alone.step
 
     @property
     def _eligible_specs(self) -> list[str]:
@@ -119,7 +132,7 @@ class RankingReport:
     def _rows(self) -> list[Prediction]:
         ranking = self.ranking
         hook = None if self.is_sharded else ranking.fp16_hook
-        specs = (*(each.spec for each in CANDIDATES), *self._eligible_specs)
+        specs = (*(each.spec for each in CANDIDATES if each.spec in ranking.plans), *self._eligible_specs)
         rows = (ranking.ddp, hook, *(ranking.plans[spec] for spec in specs), ranking.alone)
         return [plan for plan in rows if plan is not None and plan.efficiency is not None]
 

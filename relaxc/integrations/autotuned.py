@@ -28,7 +28,7 @@ from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.objects import is_of_replicate
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
-from relaxc.integrations.find_optimizers import find_optimizers
+from relaxc.integrations.find_optimizers import find_matrix_optimizer, find_optimizers
 from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
 from relaxc.model.training_objects import parameters_of
@@ -51,9 +51,9 @@ def stay_with_torch(name: str, reason: str) -> PlanPeriod:
 def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> None:
     """Collect the statistics of a model that no plan can train. Collective for `group`."""
     device = local_shard(tensors[0]).device
-    torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
+    layout = find_layout(group, device, shards=1)
     period.search = BottleneckSearch(period.plan, dist.get_process_group_ranks(group), key=device.type)
-    adapter.watcher = ObservedModel(period, device, torch_bytes)
+    adapter.watcher = ObservedModel(period, device, layout, gradient_bytes(tensors))
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
@@ -65,9 +65,7 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
         period = PlanPeriod(name, "the user has given it", shards=layout.shards)
         ranks, is_asynchronous = dist.get_process_group_ranks(group), worker.programs.async_exchanges is not None
         period.search = BottleneckSearch(name, ranks, is_asynchronous, key=parameters.device.type)
-        adapter.watcher = ObservedModel(
-            period, parameters.device, layout.torch_bytes(gradient_bytes(parameters.tensors, dtype))
-        )
+        adapter.watcher = ObservedModel(period, parameters.device, layout, gradient_bytes(parameters.tensors, dtype))
     adapter.watcher.observer.follow(worker)
 
 
@@ -90,6 +88,13 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
     )
     has_half = any(weight.dtype == torch.float16 for weight in weights)  # A GradScaler can't unscale float16.
     return are_ordinary and optimized >= set(map(id, weights)) and not has_half
+
+
+class ScriptModel(WatchedModel):
+    """A model whose optimizers the script creates, without passing them to relaxc."""
+
+    def matrix_optimizer(self) -> str:
+        return find_matrix_optimizer()
 
 
 # --- DistributedDataParallel
@@ -176,7 +181,7 @@ def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in arguments.items() if name not in ("optimizer", "scaler", "state", "sample")}
 
 
-class _DdpModel(WatchedModel):
+class _DdpModel(ScriptModel):
     name = TORCH_DDP
 
     def __init__(self, wrapper: Any, hook: DdpHook, parameters: ModelParameters, arguments: Mapping[str, Any]) -> None:
@@ -205,7 +210,7 @@ class _DdpModel(WatchedModel):
 # --- ZeRO
 
 
-class _ZeroModel(WatchedModel):
+class _ZeroModel(ScriptModel):
     name = "torch's all-reduce"
 
 

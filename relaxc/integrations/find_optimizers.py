@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from relaxc.base.patches import patch
 from relaxc.model.training_objects import inner_optimizers, parameters_of
+from relaxc.predict.cost_model import uses_matrices
 from relaxc.worker.state.in_optimizer import note_loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -55,6 +56,14 @@ def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
     found = sorted(_without_wrappers(_optimizers_of(positions)), key=order)
     updated = [_parameter_ids(optimizer) & positions.keys() for optimizer in found]
     return [o for n, o in enumerate(found) if all(updated[n].isdisjoint(newer) for newer in updated[n + 1 :])]
+
+
+def find_matrix_optimizer() -> str:
+    """Return the class name of an optimizer that orthogonalizes or preconditions with matrices, or an empty string.
+
+    All optimizers of the process count, since one may update copies of the model's weights.
+    """
+    return next((type(o).__name__ for o in _existing() if isinstance(o, Optimizer) and uses_matrices(type(o))), "")
 
 
 def find_scalers() -> list[GradScaler]:

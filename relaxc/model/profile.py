@@ -43,6 +43,8 @@ class Profile:
     """The ranks over which `fully_shard` divides each replica. `parameters` have their whole shapes."""
     trace_failure: str = ""
     """Why the times of the parameters follow the order of registration, and not the model's FX graph."""
+    buffer_bytes: float = 0.0
+    """The size of the buffers that DDP broadcasts before the forward pass."""
 
     @property
     def iteration(self) -> float:

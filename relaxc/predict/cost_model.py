@@ -64,6 +64,12 @@ CANDIDATES = (
 )
 """The plans that the autotuner may pick, from the finest to the coarsest. They only quantize gradients."""
 
+MATRIX_OPTIMIZERS = ("Muon", "Dion", "Scion", "Orthogonal", "SOAP", "Shampoo", "Kron", "PSGD", "KFAC")
+"""Parts of the class names of optimizers that orthogonalize or precondition with matrices. Such an optimizer magnifies
+the weak directions of a gradient, which quantization noise fills. Its state doesn't show this, so its name must."""
+FOR_MATRIX_OPTIMIZERS = CANDIDATES[:1]
+"""The plans that the autotuner may pick if the script has such an optimizer."""
+
 LOCAL_STEPS = (
     Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.26, 1.4, 1.26, True),
     Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.32, 0.254, True),
@@ -76,7 +82,7 @@ class Estimate(NamedTuple):
 
     candidate: Candidate | None
     bytes: float
-    """The bytes that leave a host in a step."""
+    """The bytes that leave a host in a step, including those of the buffers."""
     step: float
     """The seconds of a step."""
     efficiency: float
@@ -103,7 +109,9 @@ class Workload:
     parameters: Sequence[Parameter]
     """The parameters that one process exchanges."""
     torch_bytes: float
-    """The bytes that leave a host in a step without a plan."""
+    """The bytes of gradients that leave a host in a step without a plan."""
+    buffer_bytes: float = 0.0
+    """The bytes that leave a host in a step when DDP broadcasts the buffers. No computing hides them."""
     hosts: int
     """The hosts among which a gradient is averaged. On a single host, the processes."""
     computing: float
@@ -123,7 +131,7 @@ class Workload:
     """The seconds of computing during which the gradients can be sent. Default: the time of a backward pass."""
 
     def exchange_bytes(self, candidate: Candidate | None) -> float:
-        """Return the bytes that leave a host in a step."""
+        """Return the bytes that leave a host in a step, without those of the buffers."""
         if candidate is None:
             return self.torch_bytes
         return 2 * (self.hosts - 1) / self.hosts * self.shards * sum(map(candidate.bytes_of, self.parameters))
@@ -134,10 +142,11 @@ class Workload:
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         efficiency = efficiency_of(candidate, self.hosts).median
-        if candidate is not None and candidate.has_local_steps:
+        if candidate is not None and candidate.has_local_steps:  # Each worker then keeps its own buffers.
             return Estimate(candidate, sent, self._local_step(candidate, kernels), efficiency)
-        waiting = self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
-        return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency)
+        broadcast = 8 * self.buffer_bytes / self.rate
+        waiting = broadcast + self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
+        return Estimate(candidate, sent + self.buffer_bytes, self.computing + kernels + waiting, efficiency)
 
     def _local_step(self, candidate: Candidate, kernels: float) -> float:
         """Return the seconds of a step with local steps, which hide the link but not the traffic within a host.
@@ -164,8 +173,11 @@ class Workload:
     def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
         """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
         sent, for_bytes = self.exchange_bytes(candidate), waiting - LATENCIES * self.latency
-        transfer = min(for_bytes + self._overlap, for_bytes / self._fraction_after_backward(candidate))
-        return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
+        if min(sent, for_bytes) <= 0:
+            return replace(self, rate=FASTEST_LINK)
+        last = self._fraction_after_backward(candidate) * sent
+        rate = 8 * max((self.buffer_bytes + sent) / (for_bytes + self._overlap), (self.buffer_bytes + last) / for_bytes)
+        return replace(self, rate=min(rate, FASTEST_LINK))
 
     def _fraction_after_backward(self, candidate: Candidate | None) -> float:
         """Return the fraction of the bytes that are sent after the backward pass. Embeddings are ready last."""
@@ -186,6 +198,19 @@ def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> fl
     if running is not None:
         return 0.0
     return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
+
+
+def uses_matrices(optimizer: type) -> bool:
+    """Whether the name of an optimizer's class, or of one of its bases, contains one of MATRIX_OPTIMIZERS."""
+    return any(name.lower() in base.__name__.lower() for base in optimizer.__mro__ for name in MATRIX_OPTIMIZERS)
+
+
+def why_no_fewer_bits(optimizer: str) -> str:
+    """Return the sentence with which the log and `relaxc predict` explain FOR_MATRIX_OPTIMIZERS."""
+    return (
+        f"automatic mode goes no lower than {FOR_MATRIX_OPTIMIZERS[-1].spec}, since the script has the optimizer "
+        f"{optimizer}. With fewer bits, optimizers that orthogonalize or precondition with matrices need far more steps"
+    )
 
 
 def efficiency_of(candidate: Candidate | None, workers: int) -> Efficiency:

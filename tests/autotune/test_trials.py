@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 import loops
+import msgspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -31,6 +32,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
+from relaxc.autotune.check import CheckedWorker
+from relaxc.autotune.timer import StepTimer
 from relaxc.integrations.ddp.wrapper import model_of
 
 
@@ -256,6 +259,41 @@ def with_long_wait(rank: int, workers: int) -> int:
 
 def test_with_long_waits_one_build_leads_to_a_switch_after_two_steps(pool: Pool) -> None:
     assert pool.run(with_long_wait, 2) == [2, 2]
+
+
+def with_slow_checks(rank: int, workers: int, wrappers: int) -> list[str]:
+    """A check makes its own step slower than DDP's, and also the next step, as on a link with a long latency."""
+    check, checked = CheckedWorker.discard_wrong_means, set()
+
+    def note_check(worker: CheckedWorker) -> bool:
+        checked.add(len(plans))
+        return check(worker)
+
+    def note_step(timer: StepTimer, number: int, *arguments: Any) -> None:
+        steps[number] = len(plans)
+        end_sample(timer, number, *arguments)
+
+    def read_with_checks(timer: StepTimer, marks: Any) -> Any:
+        sample = read(timer, marks)
+        is_slowed = not checked.isdisjoint((steps[sample.number], steps[sample.number] - 1))
+        return msgspec.structs.replace(sample, seconds=sample.seconds + 2 * SLOW_LINK * is_slowed)
+
+    with simulated_link("ab", SLOW_LINK) as link, patch.object(CheckedWorker, "discard_wrong_means", note_check):
+        read, end_sample, plans, steps = StepTimer._read, StepTimer.end_sample, [], {}
+        models = [relaxc.DistributedDataParallel(loops.mlp()) for _ in range(wrappers)]
+        optimizers = list(map(loops.sgd, models))
+        with patch.multiple(StepTimer, _read=read_with_checks, end_sample=note_step):
+            for step in range(30):
+                for model, optimizer in zip(models, optimizers, strict=True):
+                    loops.step(model, optimizer, rank, step)
+                plans.append(link.plan)
+    assert len(checked) >= 6 and in_order(plans) == ["allreduce", "four_bits"], link.lines
+    return link.lines
+
+
+@pytest.mark.parametrize("wrappers", [1, 3])
+def test_a_trial_does_not_time_its_own_checks(pool: Pool, wrappers: int) -> None:
+    assert "the run keeps four_bits: a step takes 240 ms" in "\n".join(pool.run(with_slow_checks, 2, wrappers)[0])
 
 
 class Backwards(nn.Sequential):

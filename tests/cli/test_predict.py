@@ -7,8 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+import torch
 from invented_efficiencies import invent
 from sample_plans import profile_of
+from torch import nn
 
 from relaxc.cli import main
 from relaxc.model.profile import estimated_profile
@@ -93,6 +95,29 @@ def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyP
     rows = rows_of(predict("--network", "20Mbps, 1ms"))
     assert rows["four_bits"][3] == "24.8 %", "about 4 of 16 bits"
     assert "DDP, fp16 hook" not in rows
+
+
+def masked_model() -> nn.Module:
+    model = nn.Linear(250, 400, bias=False)
+    model.register_buffer("mask", torch.ones(400_000, dtype=torch.bool))
+    return model
+
+
+def test_the_buffers_of_a_model_count_for_each_plan_that_keeps_the_replicas_equal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The buffers are as large as the gradients."""
+    monkeypatch.setattr("relaxc.cli.model_options.import_object", lambda _: masked_model)
+    options = ["predict", "--hosts", "2", "--model", "mine:model", "--computation", "0.1", "--network"]
+    assert main.status([*options, "1Mbps"]) == 0
+    rows = rows_of(out := capsys.readouterr().out)
+    fractions = [
+        float(rows[name][3].removesuffix(" %")) for name in ("DDP", "DDP, fp16 hook", "two_bits", "late_signs")
+    ]
+    assert fractions == pytest.approx([100, 75, 54, 0.4], abs=0.2)
+    assert float(rows["two_bits"][0]) > 0.5 > float(rows["late_signs"][0])
+    assert prose(out).count("DDP broadcasts 0.40 MB of buffers") == 1
+    assert main.status([*options, "10Gbps"]) == 0 and "buffers" not in capsys.readouterr().out
 
 
 def test_low_rank_is_never_offered_however_much_time_it_would_save(

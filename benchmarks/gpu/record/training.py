@@ -164,7 +164,7 @@ def with_empty_kernels(source: str, *_: object) -> str:
 
 
 def pass_check(worker: CheckedWorker) -> bool:
-    worker.has_checked = True
+    worker.were_finite.append(True)
     return False
 
 

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, wraps
 from itertools import pairwise
 from pathlib import Path
@@ -280,7 +280,7 @@ def _profile_of(
     is_sharded = bool(models.fsdp_groups or models.engines)
     return ScriptProfile(
         steps=STEPS,
-        profile=with_shards(profile, models.shards),
+        profile=replace(with_shards(profile, models.shards), buffer_bytes=models.buffer_bytes),
         exchanges=exchanges,
         processes=processes,
         is_wrapped=models.are_wrapped,
@@ -288,4 +288,5 @@ def _profile_of(
         has_one_replica=is_sharded and models.shards == processes,
         mesh_remedy=models.mesh_remedy,
         suits_local_steps=models.suit_local_steps(),
+        matrix_optimizer=models.matrix_optimizer,
     )

@@ -20,7 +20,7 @@ from relaxc.plan.enums import Stage
 from relaxc.plan.manifest import Manifest, decode, encode
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts_as_workers import planned_workers
-from relaxc.plan.schedule.mean_bytes import ddp_bytes
+from relaxc.plan.schedule.mean_bytes import broadcast_bytes, ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
 from relaxc.predict.host_rates import GLOO_RATE, NCCL_CALL_SECONDS, NCCL_SEND_RATE, NVLINK_RATE
@@ -54,7 +54,10 @@ def _ready(profile: Profile, members: Sequence[int]) -> float:
 
 
 class TrainingLoop:
-    """Simulates the training thread. `starts` records when each iteration starts, and when the last one ends."""
+    """Simulates the training thread. `starts` records when each iteration starts, and when the last one ends.
+
+    `broadcast` is the time in which DDP broadcasts the buffers.
+    """
 
     def __init__(
         self,
@@ -64,7 +67,9 @@ class TrainingLoop:
         queue: Queue,
         schedule: Schedule,
         programs: Programs,
+        broadcast: float,
     ) -> None:
+        self._broadcast = broadcast
         self._simulator = simulator
         self._costs = costs
         self._profile = profile
@@ -82,6 +87,7 @@ class TrainingLoop:
         self.starts.append(self._simulator.now)
 
     def _iteration(self) -> Thread:
+        yield Compute(self._broadcast, "link", "buffers")
         yield Compute(self._profile.forward, "compute", "forward")
         yield from self._backward()
         yield from self._programs.stage(Stage.BACKWARD)
@@ -167,6 +173,9 @@ class Forecast:
         hosts = planned_workers(manifest, workers, per_host, profile.shards)
         count = hosts.count
         self._hosts = workers // per_host
+        senders = per_host if self._hosts > 1 else 1
+        self.buffer_bytes = broadcast_bytes(profile.buffer_bytes, workers, senders, profile.device == "cuda")
+        """The bytes that leave a host if DDP broadcasts the buffers, which it does while the replicas stay equal."""
         self._hosts_are_workers = count < workers
         self._slices = hosts.smallest if manifest.only_compresses_gradients else 1
         """The processes of a host that encode and send at the same time. They are simulated as one faster process."""
@@ -190,6 +199,8 @@ class Forecast:
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
+        link = network.cost(within_host=self._hosts == 1)
+        broadcast = link.at(self.buffer_bytes) if self.buffer_bytes and self.manifest.keeps_replicas_equal else 0.0
         network = self._of_one_process(network)
         kernel = LinearCost(processor.kernel.fixed, processor.kernel.seconds_per_byte / self._slices)
         processor = replace(processor, kernel=kernel)
@@ -205,7 +216,7 @@ class Forecast:
 
         groups = groups_of(self.schedule.program_buckets, self._scalars, self.manifest.seed, make_queue)
         programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
-        loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs)
+        loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs, broadcast)
         simulator.start(loop.run(iterations))
         simulator.run()
         return Simulation(simulator.spans, loop.starts)

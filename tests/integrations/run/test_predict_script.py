@@ -115,6 +115,23 @@ def test_shards_for_a_script_that_does_not_shard_get_a_note(
 
 
 @pytest.mark.slow
+def test_with_muon_the_prediction_goes_no_lower_than_the_run() -> None:
+    assert "would probably pick two_bits" in with_two_processes("")
+    output = with_two_processes("muon")
+    assert "would probably pick four_bits" in output and "two_bits" not in output
+    assert "goes no lower than four_bits, since the script has the optimizer Muon" in output
+
+
+@pytest.mark.slow
+def test_the_broadcast_of_the_buffers_counts_unless_the_script_ends_it() -> None:
+    """Gloo sends the 0.5 MB from both processes of the first host, which takes 8.6 s at 1 Mbit/s."""
+    with_broadcast, without = with_two_processes("mask"), with_two_processes("mask own_buffers")
+    assert step_of_torch(with_broadcast) - step_of_torch(without) == pytest.approx(8.6, abs=0.1)
+    assert with_broadcast.count("DDP broadcasts 0.50 MB of buffers") == 1 and "DDP broadcasts" not in without
+    assert "DDP broadcasts 0.50 MB of buffers" in predict(sys.executable, SCRIPT, habits="mask")
+
+
+@pytest.mark.slow
 def test_torchrun_ends_without_a_word() -> None:
     output = predict(
         sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}", SCRIPT

@@ -75,6 +75,13 @@ def test_a_default_run_quantizes_its_gradients_and_logs_the_lines_of_the_documen
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
 
 
+def test_a_run_that_waits_for_its_buffers_is_limited_by_the_network() -> None:
+    """Rank 0 hardly waits in the broadcast, and the plan's own messages take a tenth of its time."""
+    output = run_on_hosts(["--spec", "two_bits"], ["until_lines.py", "of buffers"], prefix=["env", "MASK_BYTES=200000"])
+    assert output.count("DDP broadcasts 0.20 MB of buffers") == 1
+    assert re.search(r"steps 1 to \d+: two_bits, .*, limited by the network", output)
+
+
 @pytest.mark.parametrize("options", [[], ["--spec", "late_updates"]])
 def test_a_run_on_a_link_with_a_long_delay_ends_with_the_status_0(options: list[str]) -> None:
     run_on_hosts(options, ["short.py"], link="20Mbps, 400ms")

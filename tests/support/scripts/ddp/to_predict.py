@@ -32,6 +32,8 @@ class Model(nn.Module):
         self.embed = nn.Embedding(50, 100, sparse="sparse" in HABITS)
         self.frozen = nn.Linear(100, 100).requires_grad_(False)
         self.head = nn.Linear(100, 50, bias=False)
+        if "mask" in HABITS:
+            self.register_buffer("mask", torch.ones(500_000, dtype=torch.bool))
 
     def forward(self, tokens):
         x = self.frozen(self.embed(tokens))
@@ -52,7 +54,9 @@ def with_mesh_dims():
 
 
 def with_ddp(model):
-    model = nn.parallel.DistributedDataParallel(model)
+    model = nn.parallel.DistributedDataParallel(
+        model, **{"broadcast_buffers": False} if "own_buffers" in HABITS else {}
+    )
     if "in_16_bits" in HABITS:
         model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     elif "builtin_hook" in HABITS:
@@ -65,6 +69,10 @@ def with_ddp(model):
 
 
 class OwnOptimizer(torch.optim.SGD):
+    pass
+
+
+class Muon(torch.optim.SGD):
     pass
 
 
@@ -109,7 +117,8 @@ def make_model():
 models = [make_model() for _ in range(2 if "two_models" in HABITS else 1)]
 parameters = [parameter for model in models for parameter in model.parameters()]
 groups = [parameters[:1], parameters[1:]] if "two_optimizers" in HABITS else [parameters]
-optimizers = [(OwnOptimizer if "own_optimizer" in HABITS else torch.optim.SGD)(group, lr=0.01) for group in groups]
+kind = OwnOptimizer if "own_optimizer" in HABITS else Muon if "muon" in HABITS else torch.optim.SGD
+optimizers = [kind(group, lr=0.01) for group in groups]
 passes = 3 if "accumulate" in HABITS else 1
 for step in range(3) if "short" in HABITS else itertools.count():
     print(f"step {step}")

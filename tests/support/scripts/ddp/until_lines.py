@@ -1,6 +1,8 @@
 """Trains a regression with DDP until rank 0 has logged each of the given texts in turn, and then to its loss.
 
 until_lines.py TEXT...
+
+The variable MASK_BYTES gives the model a buffer of this size.
 """
 
 import logging
@@ -28,7 +30,10 @@ logging.basicConfig(level=logging.INFO, handlers=[Lines()])
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 teacher = torch.randn(SIZE, SIZE) / SIZE**0.5
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(SIZE, SIZE))
+module = torch.nn.Linear(SIZE, SIZE)
+if "MASK_BYTES" in os.environ:
+    module.register_buffer("mask", torch.ones(int(os.environ["MASK_BYTES"]), dtype=torch.bool))
+model = torch.nn.parallel.DistributedDataParallel(module)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
 torch.manual_seed(1 + dist.get_rank())
 
