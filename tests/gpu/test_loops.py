@@ -13,6 +13,7 @@ import torch.distributed as dist
 from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from waiting import until
 
 import relaxc
 
@@ -175,3 +176,34 @@ def with_moments_on_cpu(rank: int, _workers: int, offload: bool) -> None:
 @pytest.mark.parametrize("offload", [False, True])
 def test_a_spec_reads_an_optimizer_state_that_is_in_cpu_memory(pool: Pool, offload: bool) -> None:
     pool.run(with_moments_on_cpu, 2, offload)
+
+
+def move_after_training(rank: int, workers: int, family: str, ending: str) -> None:
+    """Lightning moves the model to the CPU at the end of `fit`. An asynchronous round is then still in flight."""
+    model = loops.mlp().to(gpu.use_device(rank))
+    spec, steps = ("adpsgd", 1) if family == "asynchronous" else (gpu.FAMILIES[family], 3)
+    relaxed = loops.plan(spec).attach(model, optimizer := loops.sgd(model))
+    for iteration in range(steps):
+        optimizer.zero_grad()
+        loops.loss(model, tuple(part.cuda() for part in loops.batch(rank, iteration))).backward()
+        optimizer.step()
+    if family == "asynchronous":
+        until(lambda: relaxed.stats()["matching_seconds"])
+    own = loops.weights(model.cpu())
+    if ending == "consensus":
+        means = [sum(each) / workers for each in zip(*loops.everywhere(own, workers), strict=True)]
+        with relaxed.consensus():
+            loops.close(loops.weights(model), means)
+    elif ending == "state_dict":
+        assert relaxed.state_dict()
+    relaxed.detach()
+    torch.cuda.synchronize()
+    loops.same(loops.weights(model), own)
+
+
+@pytest.mark.parametrize(
+    ("family", "ending"),
+    [*((family, "consensus") for family in gpu.FAMILIES), ("asynchronous", "state_dict"), ("asynchronous", "detach")],
+)
+def test_a_model_that_has_moved_to_the_cpu_keeps_its_weights(pool: Pool, family: str, ending: str) -> None:
+    pool.run(move_after_training, 2, family, ending)

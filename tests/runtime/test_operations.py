@@ -280,6 +280,9 @@ def operands(_rank: int, _workers: int) -> dict[str, Any]:
     weight.data = torch.zeros(2, 3, dtype=torch.float64)
     with pytest.raises(RuntimeError, match="replaced by a tensor of another"):
         step.run(0, [1.0])
+    out = torch.zeros(6, device="meta")
+    with pytest.raises(RuntimeError, match="relaxc::add/bucket3 runs on cpu, and got a tensor on meta"):
+        add("out", "ones").run(0, [1.0])
     made.stop()
     return result
 
