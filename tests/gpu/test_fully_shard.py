@@ -129,3 +129,24 @@ def test_consensus_swaps_offloaded_weights_only_after_their_copy(pool: Pool) -> 
     """The script reads the results of its passes late, so FSDP may still be copying the weights to the GPU."""
     gpu.needs_devices(2)
     pool.run(offloaded_consensus, 2)
+
+
+def with_two_roots(rank: int, workers: int, spec: str) -> None:
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (workers, 1), mesh_dim_names=("replicate", "shard"))
+    model, whole = sharded.with_two_roots(mesh), loops.mlp()
+    relaxed = loops.attach(spec, model, group=mesh["replicate"])
+    for iteration in range(3):
+        model.zero_grad()
+        inputs, targets = (part.cuda() for part in loops.batch(rank, iteration))
+        loops.loss(model, (inputs.requires_grad_(), targets)).backward()
+        wanted = loops.mean_alone(whole, workers, partial(loops.backward, iteration=iteration))
+        loops.close([parameter.grad.to_local().cpu() for parameter in model.parameters()], wanted, 0.01)
+        loops.idle_step(relaxed)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("family", ["exact", "compressed"])
+def test_a_bucket_waits_for_the_streams_of_all_roots(pool: Pool, family: str) -> None:
+    gpu.needs_devices(2)
+    pool.run(with_two_roots, 2, gpu.FAMILIES[family])

@@ -10,9 +10,11 @@ import gpu
 import loops
 import many_buckets
 import pytest
+import sharded
 import torch
 import torch.distributed as dist
 from pool import Pool
+from torch.distributed.device_mesh import init_device_mesh
 from wait_removal import Wait, count_in_source_of_runtime, removed, waits_of_python, waits_of_runtime
 from waiting import until
 
@@ -115,6 +117,22 @@ def give_up_too_early(rank: int, _workers: int, wait: Wait | None) -> set[int]:
     return reached
 
 
+def with_two_roots(rank: int, workers: int, wait: Wait | None) -> set[int]:
+    """One bucket has the gradients of two roots of FSDP."""
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (workers, 1), mesh_dim_names=("replicate", "shard"))
+    model, data = sharded.with_two_roots(mesh), tuple(part.cuda() for part in loops.batch(rank, 0))
+    relaxed = loops.attach(gpu.FAMILIES["exact"], model, group=mesh["replicate"])
+    with removed(wait) as reached:
+        for _ in range(3):
+            model.zero_grad()
+            loops.loss(model, (data[0].requires_grad_(), data[1])).backward()
+            loops.idle_step(relaxed)
+        relaxed.detach()
+    torch.cuda.synchronize()
+    return reached
+
+
 Run = tuple[Callable[..., set[int]], int, *tuple[Any, ...]]
 RUNS: list[Run] = [
     *((train, 1, gpu.FAMILIES[family], {}) for family in ("compressed", "delayed")),
@@ -125,6 +143,7 @@ RUNS: list[Run] = [
     *((drop_a_result, 2, polls) for polls in (False, True)),
     (on_a_side_stream, 4),
     (give_up_too_early, 4),
+    (with_two_roots, 2),
 ]
 """The arguments of `pool.run`. One worker sends nothing through the CPU, so no wait of the CPU hides a race."""
 SIDE_STREAM_MODULES = ("side_stream", "connection_threads", "gradients", "intra_host_sliced_mean")
@@ -146,6 +165,8 @@ def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:
         runs = [run for run, places in zip(RUNS, reached, strict=True) if wait.path or wait.place in places]
         if wait.path and wait.path.stem in SIDE_STREAM_MODULES:
             runs = [run for run in runs if run[0] in (on_a_side_stream, give_up_too_early)]
+        if wait.path and wait.path.stem == "parameter_hooks":
+            runs = [run for run in runs if run[0] is with_two_roots]
         first = next((run for run in runs if gives_race(wait, run)), None)
         print(f"{wait.name}: reached by {len(runs)} runs; a race in {first}")
         if first is None:

@@ -46,6 +46,12 @@ def shard(
     return fully_shard(model, mesh=mesh, **options)  # type: ignore[no-any-return]
 
 
+def with_two_roots(mesh: DeviceMesh) -> nn.Module:
+    """Return `loops.mlp` with two sharded parts. The model itself is not sharded, so each part has its own streams."""
+    layers = loops.mlp()
+    return nn.Sequential(*(fully_shard(part, mesh=mesh) for part in (layers[:2], layers[2:])))
+
+
 def batch(rank: int, iteration: int) -> torch.Tensor:
     return loops.batch(rank, iteration, rows=8)[0]
 
