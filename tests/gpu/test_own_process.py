@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -56,17 +58,30 @@ def test_a_script_with_its_own_allocator_stays_with_torch(new_pool: Pool, tmp_pa
     assert "stays with torch's DDP, since the script has replaced torch's CUDA allocator" in line
 
 
-def gpus_with_context(rank: int, _workers: int, family: str) -> list[int]:
-    model = loops.mlp().to(gpu.use_device(rank))
+def gpus_with_context(rank: int, _workers: int, family: str, detaches: bool) -> list[int]:
+    model = loops.mlp().to(gpu.use_nccl() if family == "exact" else gpu.use_device(rank))
     relaxed = loops.plan(gpu.FAMILIES[family]).attach(model, optimizer := loops.sgd(model))
     for _ in range(12):
         step(model, optimizer, rank)
         torch.distributed.barrier()  # Asynchronous workers then find each other.
-    relaxed.detach()
+    if detaches:
+        relaxed.detach()
+    del model, optimizer, relaxed
+    gc.collect()
+    for thread in threading.enumerate():
+        if thread.name == "relaxc delivery":
+            thread.join()
     return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
 
 
 @pytest.mark.parametrize("family", ["compressed", "diloco", "asynchronous"])
 def test_a_process_has_a_context_only_on_its_own_gpu(new_pool: Pool, family: str) -> None:
     gpu.needs_devices(2)
-    assert new_pool.run(gpus_with_context, 2, family) == [[0], [1]]
+    assert new_pool.run(gpus_with_context, 2, family, True) == [[0], [1]]
+
+
+@pytest.mark.parametrize("family", ["exact", "delayed", "diloco", "asynchronous"])
+def test_a_freed_model_leaves_no_context_on_another_gpu(new_pool: Pool, family: str) -> None:
+    """Up to torch 2.15, a thread that frees an event selects GPU 0. `make test-versions` runs this with torch 2.8."""
+    gpu.needs_devices(2)
+    assert new_pool.run(gpus_with_context, 2, family, False) == [[0], [1]]
