@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
+import relaxc
+from relaxc.errors import RelaxError
 from relaxc.plan.topology.edge_files import EdgesError, arrows_of_text
 from relaxc.plan.topology.mixing import connected, in_neighbours, matrix, out_neighbours, self_weight, spectral_gap
 from relaxc.plan.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
@@ -39,6 +43,40 @@ def test_errors(text: str, line: int, message: str) -> None:
 def test_a_line_is_sender_receiver_weight() -> None:
     assert arrows_of_text("# one way\n0 1\n1 0 # and back") == ((0, 1), (1, 0))
     assert arrows_of_text("0 1 1") == ((0, 1, 1.0),)
+
+
+@pytest.mark.parametrize(
+    ("header", "name"),
+    [
+        ("receiver,sender", "receiver"),
+        ('"Target";"Source"', "target"),
+        ("dst_rank\tsrc_rank", "dst"),
+        ("Receiver rank, Sender rank", "receiver"),
+        ("# ToNodeId FromNodeId", "to"),
+        ("Links from rack to rack\n\nDESTINATION,ORIGIN", "destination"),
+    ],
+)
+def test_a_header_that_names_the_receiver_first_is_refused(header: str, name: str, tmp_path: Path) -> None:
+    (tmp_path / "links.csv").write_text(f"{header}\n# the first rack\n0,1\n1,2\n2,0\n")
+    (tmp_path / "ring.relax").write_text('relax weights { topology = arrows("links.csv") }')
+    cause = f"line {len(header.splitlines())} of 'links.csv': the header begins with `{name}`, but the sender comes"
+    with pytest.raises(RelaxError, match=cause):
+        relaxc.compile(tmp_path / "ring.relax")
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "sender,receiver",
+        "# FromNodeId ToNodeId",
+        "node1,node2",
+        "topology,fromage",
+        "Links to racks from hosts\nsource,target",
+        "# Each worker sends to its right neighbour, and gets a message from its left one.",
+    ],
+)
+def test_other_headers_and_comments_are_skipped(header: str) -> None:
+    assert arrows_of_text(f"{header}\n0,1\n1,2\n2,0") == ROUND.arguments
 
 
 def test_the_matrix_is_column_stochastic() -> None:
