@@ -104,12 +104,29 @@ def test_the_nvrtc_of_a_build_for_cuda_compiles_in_a_process_without_torch(name:
     check_compiling_without_torch(environment.python, environment.variables(), tmp_path)
 
 
-def test_offloaded_shards_train_with_a_torch_whose_hooks_dont_wait_for_their_copies() -> None:
-    folder, variables = FOLDER / "gpu-2.11", {**os.environ, "GPU_TORCH": "torch==2.11.0", "TEST_GPU": "mock"}
+def run_on_mock_gpu(version: str, file: str, selection: str) -> None:
+    """Run the tests of a file in tests/gpu with this version of torch."""
+    folder, variables = (
+        FOLDER / f"gpu-{version}",
+        {**os.environ, "GPU_TORCH": f"torch=={version}.0", "TEST_GPU": "mock"},
+    )
     variables.pop("CUDA_VISIBLE_DEVICES", None)  # tests/conftest.py has hidden the GPUs.
     run((sys.executable, variables), ROOT / "tests/gpu/environment.py", folder)
-    tests = ["-m", "pytest", ROOT / "tests/gpu/test_fully_shard.py", "-k", "offloaded"]
+    tests = ["-m", "pytest", ROOT / "tests/gpu" / file, "-k", selection]
     run((folder / "bin/python", variables), ROOT / "tests/gpu/run.py", *tests)
+
+
+def test_offloaded_shards_train_with_a_torch_whose_hooks_dont_wait_for_their_copies() -> None:
+    run_on_mock_gpu("2.11", "test_fully_shard.py", "offloaded")
+
+
+@pytest.mark.parametrize("version", ["2.7", "2.8", "2.11"])
+def test_shards_keep_the_gradients_with_each_way_in_which_fsdp_has_reduced(version: str) -> None:
+    run_on_mock_gpu(version, "test_divide_factors.py", "each_gradient")
+
+
+def test_a_freed_model_leaves_no_context_with_a_torch_whose_events_select_a_gpu() -> None:
+    run_on_mock_gpu("2.8", "test_own_process.py", "freed")
 
 
 def test_the_oldest_torch_refuses_a_membership() -> None:

@@ -1,0 +1,50 @@
+"""Keeps FSDP's gradients as they are on the script's own mesh.
+
+FSDP chooses its reduction by the size of the mesh, so `--shards` can lead it onto a faulty path that the script avoids:
+
+    torch           case                                fault
+    2.7             a divide factor                     FSDP also divides by the replicas
+    up to 2.9       an average over one shard           NCCL doesn't write the last elements
+    2.10 to 2.15    sums, a factor and one shard        FSDP divides twice
+    any             a factor without sums               Gloo raises an error, and NCCL may give zeros for bf16
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.base.torch_compat.callbacks import wrap_method
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups
+from relaxc.errors import ModelError
+from relaxc.integrations.hsdp.meshes import is_on_hsdp_mesh
+
+
+def mend_reductions(model: nn.Module) -> None:
+    """Choose each reduction on a mesh of `--shards` right before it runs, since the script may set a factor late."""
+    for group in set(fsdp_groups(model).values()):
+        if is_on_hsdp_mesh(group.fsdp_params[0].sharded_param) and group.mesh_info.replicate_mesh_size > 1:
+            wrap_method(group, "post_backward", partial(_choose_reduction, group))
+
+
+def _choose_reduction(group: Any) -> None:
+    """Raises ModelError (RX0490) if this version of torch has no reduction that gives the right result."""
+    has_one_shard = getattr(group.mesh_info, "shard_mesh_size", 1) == 1
+    if torch.__version__ < "2.8":
+        if isinstance(group.reduce_scatter_reduce_op, dist.ReduceOp.RedOpType | None):
+            group.reduce_scatter_reduce_op = dist.ReduceOp.SUM if has_one_shard else None
+        else:
+            raise ModelError("RX0490", "with --shards, torch 2.7 applies the divide factor wrongly", "upgrade torch")
+    elif has_one_shard and torch.__version__ < "2.10":
+        group.force_sum_reduction_for_comms = True
+    elif (factor := group.gradient_divide_factor) is not None:
+        group.force_sum_reduction_for_comms = not has_one_shard
+        dtype = group.mp_policy.reduce_dtype or group.mp_policy.param_dtype or group.fsdp_params[0].sharded_param.dtype
+        needs_sums = dtype not in (torch.float32, torch.bfloat16)
+        if has_one_shard and needs_sums and factor != 1 and torch.__version__ < "2.16":
+            message = f"--shards leaves a module one shard, and torch would apply its divide factor twice in {dtype}"
+            raise ModelError("RX0490", message, "give it the reduce_dtype float32 or bfloat16, or use torch 2.16")
