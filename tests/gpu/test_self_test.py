@@ -115,3 +115,14 @@ def test_the_doctor_reports_a_failed_self_test(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("MOCK_GPU_SKIP_KERNELS", "1")
     (found,) = (finding for finding in examine() if finding.name == "self-test")
     assert found.level is Level.WARN and "RX0596" in found.detail and "offload=True" in found.help
+
+
+def with_state(rank: int, _workers: int, name: str) -> tuple[list[float], list[str]]:
+    spec = f"algorithm a() {{\n state {name} = 0\n {name} += mean(grad)\n grad = {name}\n step\n}}\nrelax with a"
+    with warned() as caught:
+        return train(rank, plan_of(spec, SHAPES), gpu.use_nccl())[0], [line for line in caught if "offload" in line]
+
+
+@pytest.mark.parametrize("name", ["stack", "factors"])
+def test_a_state_may_have_the_name_of_an_operand_of_the_scales(name: str, pool: Pool) -> None:
+    assert pool.run(with_state, 2, name) == pool.run(with_state, 2, "total")
