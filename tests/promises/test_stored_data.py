@@ -28,6 +28,7 @@ from relaxc.cli.main import status
 from relaxc.compiler import pipeline
 from relaxc.elastic import agreement
 from relaxc.plan.equilibration import PERIOD
+from relaxc.plan.message_layout import chunk_ranges
 
 STORED = Path(__file__).with_name("stored")
 RELEASES = sorted(folder.name for folder in STORED.iterdir())
@@ -40,7 +41,7 @@ RETUNED = {"0.10.0": {"two_bits", "late_updates"}}
 @contextmanager
 def resumed(rank: int, workers: int, file: Path, name: str, way: str) -> Iterator[tuple[Training, list[str]]]:
     """Yield a training that has loaded the file, and its log."""
-    saved, training = read(file)[rank], Training()
+    saved, training = read(file)[rank], Training(file.name.partition(".")[0])
     training.model.load_state_dict(saved["model"])
     if way in ("optimizer", "member"):
         training.optimizer.load_state_dict(saved["optimizer"])
@@ -117,6 +118,39 @@ def scales_after_resume(rank: int, workers: int, file: Path, way: str) -> list[d
         states.append(training.relaxed.state_dict())
     found = [{key: v.view(2, -1)[0].tolist() for key, v in each.items() if "scales/" in key} for each in states]
     return [{re.split("[/.]", key)[2]: value for key, value in each.items()} for each in found]
+
+
+STACKS = {"stack": [(3, 16, 16)] * 2, "grid": [(1, 1, 9216), (4, 48, 48)], "grids": [(1, 2, 4608), (1, 256, 36)]}
+"""The matrices, rows and columns of the parameters of `Shapes`: up to 0.11.0, and today."""
+
+
+def unscaled_residuals(states: list[dict[str, Any]], name: str, stack: tuple[int, ...]) -> torch.Tensor:
+    """Return what error feedback has yet to add to the means of a parameter whose scales belong to this `stack`."""
+    values = {key: value for state in states for key, value in state.items()}
+    own, of_owners = ([values.get(f"{kind}/grad/{name}/rank{r}") for r in range(3)] for kind in ("residual", "owner"))
+    index, layout = list(STACKS).index(name), relaxc.compile("two_bits").manifest.exchanges[-1].codec.layout
+    total = sum(own) / 3
+    for (first, end), part in zip(chunk_ranges(index, len(total), layout, 3), of_owners, strict=True):
+        total[first:end] += 0 if part is None else part
+    exponents = values[f"scales/grad/{name}/rank0"].view(2, stack[0], -1)[0].float()
+    if exponents.shape[1] < stack[1] + stack[2]:  # 0.10.0 has scaled only the rows of a thin matrix.
+        exponents = torch.nn.functional.pad(exponents, (0, stack[2]))
+    return total.view(stack) / 2 ** (exponents[:, : stack[1], None] + exponents[:, None, stack[1] :])
+
+
+@pytest.mark.parametrize("release", ["0.10.0", "0.11.0"])
+@pytest.mark.parametrize("way", ["optimizer", "state_dict", "member"])
+def test_a_stack_and_a_grid_resume_with_their_residuals(pool: Pool, release: str, way: str) -> None:
+    """These releases take a grid for `flatten(1)`, so its residuals must lose the scales that no longer exist."""
+    saved = read(file := STORED / release / "shapes.pt.xz")
+    states, later, logs = zip(*pool.run(resume, WORKERS["two_bits"], file, "two_bits", way), strict=True)
+    assert "anew" not in "".join(logs)
+    for name, (earlier, present) in STACKS.items() if way != "member" else ():  # The members may change their ranks.
+        expected = unscaled_residuals([each["relaxed"] for each in saved], name, earlier)
+        assert expected.any()
+        torch.testing.assert_close(unscaled_residuals(states, name, present).flatten(), expected.flatten())
+    is_weak = torch.cat([(torch.arange(p.numel()) // p.shape[-1] % 2 == 1) for p in stored_runs.Shapes().parameters()])
+    assert later[0][is_weak].norm() < 1.5 * saved[0]["later"][is_weak].norm(), "no scaled residual reaches a weak row"
 
 
 @pytest.fixture(params=RELEASES)

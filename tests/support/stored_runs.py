@@ -58,18 +58,34 @@ class Model(nn.Module):
         for parameter in self.parameters():
             nn.init.zeros_(parameter)
 
+    def weaken(self, gradient: torch.Tensor) -> None:
+        gradient[0] /= 256
+
     def forward(self, seed: int) -> torch.Tensor:
         draw, loss = torch.Generator().manual_seed(seed), torch.zeros(())
         for parameter in self.parameters():
             gradient = parameter.detach() + torch.randint(-64, 64, parameter.shape, generator=draw) / 64
-            gradient[0] /= 256
+            self.weaken(gradient)
             loss = loss + (parameter * gradient).sum()
         return loss
 
 
-class Training:
+class Shapes(Model):
+    """Has a stack and two grids. Some of their rows and columns have small gradients."""
+
     def __init__(self) -> None:
-        self.model = Model()
+        nn.Module.__init__(self)
+        shapes = {"stack": (3, 16, 16), "grid": (1, 4, 48, 48), "grids": (2, 4, 32, 36)}
+        for name, shape in shapes.items():
+            self.register_parameter(name, nn.Parameter(torch.zeros(shape)))
+
+    def weaken(self, gradient: torch.Tensor) -> None:
+        gradient[..., 1::2, :] /= 256
+
+
+class Training:
+    def __init__(self, file: str = "") -> None:
+        self.model = Shapes() if file == "shapes" else Model()
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125)
         self.relaxed: Any = None
 
@@ -99,9 +115,9 @@ def read(file: Path) -> list[dict[str, Any]]:
 
 def _write_run(rank: int, workers: int, folder: Path, store: str) -> None:
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=workers)
-    runs = [(name, name, False) for name in SPECS] + [("two_bits", "exchange", True)]
+    runs = [(name, name, False) for name in SPECS] + [("two_bits", "exchange", True), ("two_bits", "shapes", False)]
     for name, file, is_exchange in (run for run in runs if WORKERS[run[0]] == workers):
-        training = Training()
+        training = Training(file)
         training.attach(SPECS[name], is_exchange)
         training.train(range(SAVED), rank)
         parts = {"relaxed": training.relaxed, "model": training.model, "optimizer": training.optimizer}
