@@ -56,7 +56,11 @@ def test_the_summary_counts_large_buffers_and_names_them_once(pool: Pool, option
     size = GRADIENT_BYTES // 2
     (record, advice), (_, of_rank_1) = pool.run(run, 2, size, SLOW_LINK, options)
     assert record.torch_bytes == pytest.approx(STEPS * (GRADIENT_BYTES + size), abs=2 * size)
-    assert size * (record.plans[-1].steps - 2) < record.plans[-1].bytes < (size + GRADIENT_BYTES / 1.5) * record.plans[-1].steps
+    assert (
+        size * (record.plans[-1].steps - 2)
+        < record.plans[-1].bytes
+        < (size + GRADIENT_BYTES / 1.5) * record.plans[-1].steps
+    )
     assert len(advice) == 1 and advice[0].startswith(f"DDP broadcasts {size} bytes") and not of_rank_1
     argument = advice[0].partition("=False to DDP")[0].split()[-1]
     assert argument in inspect.signature(torch.nn.parallel.DistributedDataParallel).parameters
