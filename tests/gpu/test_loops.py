@@ -207,3 +207,27 @@ def move_after_training(rank: int, workers: int, family: str, ending: str) -> No
 )
 def test_a_model_that_has_moved_to_the_cpu_keeps_its_weights(pool: Pool, family: str, ending: str) -> None:
     pool.run(move_after_training, 2, family, ending)
+
+
+def waits_with_unused_layers(rank: int, _workers: int, layers: int, is_wrapped: bool) -> int:
+    device, plan = gpu.use_nccl(), loops.plan("relax gradients { compress = topk(0.25), feedback = worker }")
+    model = loops.mlp().to(device)
+    model[0].unused = nn.ModuleList(nn.Linear(4, 4, device=device) for _ in range(layers))
+    optimizer, data = loops.sgd(model), tuple(part.to(device) for part in loops.batch(rank, 0))
+    if is_wrapped:
+        model = relaxc.DistributedDataParallel(model, spec=plan, find_unused_parameters=True)
+    relaxed = model if is_wrapped else plan.attach(model, optimizer)
+    for _ in range(4):
+        optimizer.zero_grad()
+        with gpu.counting() as counts:
+            loops.loss(model, data).backward()
+        optimizer.step()
+    relaxed.detach()
+    return counts.copies_to_host
+
+
+@gpu.only_mock_gpu
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_pass_reads_the_gpu_once_for_all_unused_parameters(pool: Pool, is_wrapped: bool) -> None:
+    none, few, many = (pool.run(waits_with_unused_layers, 2, layers, is_wrapped)[0] for layers in (0, 1, 5))
+    assert none < few == many

@@ -270,7 +270,7 @@ class Exchange:
             averager = self._idle_averager("comm_hook")
             wrapper = None if self._wrapper is None else self._wrapper()
             self._hook = ExchangeHook(list(self._templates.tensors.values()), self._group or dist.group.WORLD, wrapper)
-            self._hook.worker = averager
+            self._hook.worker, self._hook.holds_back = averager, averager.holds_back
         return self._hook.run(bucket)
 
 
