@@ -51,8 +51,6 @@ class Ranks(Enum):
     SYNCHRONOUS = auto()
     ASYNCHRONOUS = auto()
     """Their steps differ, and so do their checkpoints."""
-    JOINING = auto()
-    """Elastic members before a state transfer, which can give the newest checkpoint to all."""
     ATTACHED = auto()
     """Elastic members after attach. Their plan can't start anew, since they can't all do so in the same step."""
 
@@ -62,8 +60,6 @@ class Decision(NamedTuple):
     """Why the plan starts anew from the weights. Empty if it resumes."""
     is_exact: bool
     """Whether each rank has its own state. Otherwise the compression errors are cleared."""
-    newest: int
-    """The index of the first of the newest loads."""
 
 
 def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
@@ -72,11 +68,10 @@ def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
         raise ExchangeError("RX0606", refused.problem, refused.remedy)
     has_steps = all(each.step for each in loads if each.what == CHECKPOINT)
     steps = [each.step if has_steps else each.optimizer_steps for each in loads]
-    if ranks is not Ranks.JOINING:
-        _refuse_difference(loads, [each.what for each in loads])
+    _refuse_difference(loads, [each.what for each in loads])
     exchanges = {each.exchanges for each in loads} - {None}
     has_equal_exchanges = len(exchanges) == 1 and all(exchanges)
-    if ranks in (Ranks.SYNCHRONOUS, Ranks.ATTACHED) and not has_equal_exchanges:
+    if ranks is not Ranks.ASYNCHRONOUS and not has_equal_exchanges:
         _refuse_difference(loads, [f"loaded step {step}" for step in steps])
     reason = next((each.problem for each in loads if each.problem), "")
     # A script may save the model only on rank 0, and torch.distributed.checkpoint may take each parameter from any.
@@ -85,7 +80,7 @@ def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
         reason = OTHER_WEIGHTS
     if reason and ranks is Ranks.ATTACHED:
         raise ExchangeError("RX0606", reason, LOAD_BEFORE_ATTACH)
-    return Decision(reason, all(each.is_own for each in loads), steps.index(max(steps)))
+    return Decision(reason, all(each.is_own for each in loads))
 
 
 def _refuse_difference(loads: Sequence[Loaded], texts: Sequence[str]) -> None:

@@ -111,6 +111,8 @@ def run_on_mock_gpu(version: str, file: str, selection: str) -> None:
         {**os.environ, "GPU_TORCH": f"torch=={version}.0", "TEST_GPU": "mock"},
     )
     variables.pop("CUDA_VISIBLE_DEVICES", None)  # tests/conftest.py has hidden the GPUs.
+    if version == "2.7":  # cuobjdump can't read the kernels of its NCCL.
+        variables["TEST_NCCL"] = "mock"
     run((sys.executable, variables), ROOT / "tests/gpu/environment.py", folder)
     tests = ["-m", "pytest", ROOT / "tests/gpu" / file, "-k", selection]
     run((folder / "bin/python", variables), ROOT / "tests/gpu/run.py", *tests)
