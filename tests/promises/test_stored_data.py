@@ -129,7 +129,7 @@ def unscaled_residuals(states: list[dict[str, Any]], name: str, stack: tuple[int
     values = {key: value for state in states for key, value in state.items()}
     own, of_owners = ([values.get(f"{kind}/grad/{name}/rank{r}") for r in range(3)] for kind in ("residual", "owner"))
     index, layout = list(STACKS).index(name), relaxc.compile("two_bits").manifest.exchanges[-1].codec.layout
-    total = sum(own) / 3
+    total = sum(each.float() for each in own) / 3
     for (first, end), part in zip(chunk_ranges(index, len(total), layout, 3), of_owners, strict=True):
         total[first:end] += 0 if part is None else part
     exponents = values[f"scales/grad/{name}/rank0"].view(2, stack[0], -1)[0].float()

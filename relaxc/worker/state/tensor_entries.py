@@ -131,9 +131,9 @@ class Entry:
         return values if self.scale == 1 else values / self.scale
 
     def cpu_copy(self) -> torch.Tensor:
-        """Return the values as a checkpoint holds them: residuals and saved values have the arithmetic type."""
-        values = self.unscaled().to("cpu", copy=True)
-        return values.to(real_type(self.bucket.dtype)) if self.is_residual else values
+        """Return the values as a checkpoint holds them: in the buffer's type, or for F8 exactly in bf16."""
+        dtype = self.buffer.flat.tensor.dtype
+        return self.unscaled().to("cpu", torch.bfloat16 if dtype == F8 else dtype, copy=True)
 
 
 def entries(connection: Connection) -> Iterator[Entry]:

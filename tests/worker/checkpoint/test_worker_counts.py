@@ -22,7 +22,8 @@ State = dict[str, Any]
 
 def plain(state: State) -> State:
     """Convert a state for another process."""
-    return {k: v.numpy() if isinstance(v, torch.Tensor) else v for k, v in state.items()}
+    wide = {k: v.float() if getattr(v, "dtype", None) == torch.bfloat16 else v for k, v in state.items()}
+    return {k: v.numpy() if isinstance(v, torch.Tensor) else v for k, v in wide.items()}
 
 
 def saved_by(rank: int, workers: int, spec: str) -> State:
