@@ -8,20 +8,30 @@ from __future__ import annotations
 
 import re
 import runpy
+from collections.abc import Sequence
+from contextlib import nullcontext
 from itertools import product
 from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
 from cases import some_of
 from folders import DDP_SCRIPTS
 from forked_python import forked_python
 from pool import Pool
 from ports import free_port
+from reference_runs import program_of
 from torchrun import on_two_workers
 
 import relaxc
 from relaxc.cli.main import status
+from relaxc.compiler.codegen.plan import SEED
+from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.reference.replay import read_record, replay
 from relaxc.compiler.spec import library
+from relaxc.tools.simulate.replica import as_array
+from relaxc.tools.simulate.simulation import Simulation
 
 SCRIPT = DDP_SCRIPTS / "until_exchange.py"
 TOPOLOGIES = ["", *(f"topology={name}, " for name in ("ring", "random_pairs", "shift_one", "one_peer_exponential"))]
@@ -72,19 +82,48 @@ def test_a_compiled_folder_trains_in_the_wrapper(spec: str, pool: Pool, tmp_path
     pool.run(with_wrapper, 2, str(tmp_path / "plan"))
 
 
-def with_attach(_rank: int, _workers: int, spec: str) -> None:
+def with_attach(_rank: int, _workers: int, spec: str, folder: Path) -> tuple[int, list[Array]]:
+    """Return the number of steps, and the weights."""
     script = runpy.run_path(str(SCRIPT))
     module = script["Model"]()
     optimizer = script["make_optimizer"](module)
-    relaxed = relaxc.compile(spec).attach(module, optimizer)
-    script["train"](module, module, optimizer)
+    relaxed = (plan := relaxc.compile(spec)).attach(module, optimizer)
+    with relaxed.record(folder) if plan.manifest.has_asynchronous_exchanges else nullcontext():
+        script["train"](module, module, optimizer)
+    result = relaxed.iterations, [as_array(weight).copy() for weight in module.parameters()]
     relaxed.detach()
+    return result
+
+
+def interpreted(spec: str, steps: int, folder: Path) -> list[list[Array]]:
+    """Return each worker's weights in the interpreter. It takes the timing of asynchronous exchanges from `folder`."""
+    script = runpy.run_path(str(SCRIPT))
+    rows = torch.arange(script["SIZE"])
+    task = relaxc.SimulationTask(
+        model=script["Model"](), batches=lambda rank: [rows[rank::2]], loss=script["loss"], evaluate=lambda _: 0.0,
+        optimizer=script["make_optimizer"],
+    )  # fmt: skip
+    program, simulation = program_of(spec), Simulation(task, 2, steps)
+    if not any(folder.iterdir()):
+        list(simulation.run(program))
+        return [[rows[rank] for rows in simulation.weights] for rank in range(2)]
+
+    def gradients(rank: int, _iteration: int, weights: Sequence[Array]) -> list[Array]:
+        return simulation.replicas[rank].gradients(weights)
+
+    initial, record = [rows[0] for rows in simulation.weights], read_record(folder, 2)
+    runs = replay(
+        program, simulation.parameters, 2, SEED, initial, lambda: simulation.optimizer, record, gradients, [steps] * 2
+    )
+    return [run[-1] for run in runs]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
-def test_a_spec_trains_after_attach(spec: str, pool: Pool) -> None:
-    pool.run(with_attach, 2, spec)
+def test_a_spec_trains_after_attach(spec: str, pool: Pool, tmp_path: Path) -> None:
+    (steps, first), (_, second) = pool.run(with_attach, 2, spec, tmp_path)
+    for found, wanted in zip((first, second), interpreted(spec, steps, tmp_path), strict=True):
+        np.testing.assert_allclose(np.concatenate(found), np.concatenate(wanted), atol=1e-5)
 
 
 def without_exchange(_rank: int, _workers: int) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ import pytest
 from relaxc.cli import main
 from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
+from relaxc.compiler.reference.async_schedule import WAIT, AsyncRound, FixedDelay
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.simulate.curves import Curve, check_output, conclusions, encode
 from relaxc.tools.simulate.quadratic import LEARNING_RATE
@@ -114,10 +117,21 @@ def test_asynchronous_workers(workers: int) -> None:
     "algorithm a { step  every 2 { weight += delay(mean(weight) - weight, async(max = 3)) } } relax with a",
 ])  # fmt: skip
 @pytest.mark.parametrize("workers", [2, 3])
-def test_bounded_staleness(text: str, workers: int) -> None:
-    """A worker that is ahead does not apply an exchange that the others have not started yet."""
+def test_bounded_staleness(text: str, workers: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exchange that never arrives by itself is applied at its bound, or as soon as the others have started it."""
     first, last = (trained(text, workers)[i] for i in (0, -1))
     assert last.iterations == 40 and last.loss < 0.3 * first.loss
+    bound, polls = int(re.search(r"max = (\d)", text)[1]), defaultdict(list)
+
+    def never_arrives(_model: FixedDelay, exchange: AsyncRound, iteration: int, complete: bool) -> str:
+        polls[exchange].append(complete and iteration - exchange.since >= bound)
+        return WAIT
+
+    monkeypatch.setattr(FixedDelay, "status", never_arrives)
+    trained(text, workers)
+    applied = [due for exchange, due in polls.items() if exchange.since + len(due) < 39]
+    assert len(applied) > workers and all(due == [False] * (len(due) - 1) + [True] for due in applied)
+    assert min(map(len, applied)) == bound
 
 
 def test_an_asynchronous_exchange_together_with_a_synchronous_mean() -> None:
