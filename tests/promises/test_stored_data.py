@@ -185,6 +185,15 @@ def test_a_stored_plan_keeps_its_graphs(plans: Path, name: str) -> None:
         assert graphs == list(EDGE_FILES.values())[: 1 + (name == "two_graphs")]
 
 
+def test_a_stored_plan_keeps_arrows_whose_header_is_now_refused(tmp_path: Path) -> None:
+    (tmp_path / "links.csv").write_text("receiver,sender\n0,1\n1,2\n2,0\n")
+    (tmp_path / "ring.relax").write_text('relax weights { topology = arrows("links.csv") }')
+    with patch("relaxc.plan.topology.edge_files._check_header"):  # as in release 0.11.0
+        assert status(["compile", str(tmp_path / "ring.relax"), "-o", str(tmp_path / "plan")]) == 0
+    (exchange,) = relaxc.compile(tmp_path / "plan").manifest.exchanges
+    assert exchange.topology[1] == [[0, 1], [1, 2], [2, 0]]
+
+
 def test_each_stored_spec_is_still_accepted(plans: Path) -> None:
     files = sorted(plans.glob("library/*.relax"))
     assert len(files) > 50
