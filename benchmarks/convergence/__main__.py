@@ -4,8 +4,8 @@ It can be stopped at any time, and continues where it stopped. It completes one 
 """
 
 from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named
-from benchmarks.convergence.specs import ONLY_ON_STRESS_TESTS, RING, SPECS
-from benchmarks.convergence.tasks import STRESS_TESTS, Task
+from benchmarks.convergence.specs import DEFAULT, ONLY_ON_STRESS_TESTS, RING, SPECS
+from benchmarks.convergence.tasks import MUON_LONG, STRESS_TESTS, Task
 from relaxc.predict.efficiency import ALONE
 
 LEFT_OUT = {
@@ -24,12 +24,12 @@ LEFT_OUT = {
 
 def tasks_of(spec: str, tasks: list[Task]) -> list[Task]:
     """Return those of `tasks` that the benchmark needs for a spec."""
-    left_out = tasks_named(LEFT_OUT.get(spec, []))
+    left_out = tasks_named(LEFT_OUT.get(spec, [])) + ([] if spec in DEFAULT else [MUON_LONG])
     return [task for task in tasks if task not in left_out]
 
 
 def main() -> None:
-    parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "wide", "real"])
+    parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "muon_long", "wide", "real"])
     text = "train these specs, also on the tasks that the benchmark leaves out for them"
     parser.add_argument("--specs", nargs="+", choices=SPECS, metavar="SPEC", help=text)
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")

@@ -175,6 +175,8 @@ STRESS_TESTS = (
          stress.HalfDenseTargets(64, transposed=True), UNCLIPPED, 240, 0.002, is_tuned=False),
     Task("half_dense_experts", "the same with a stack of 4 experts, of the shape (experts, outputs, inputs)",
          stress.HalfDenseTargets(64, transposed=False, experts=4), UNCLIPPED, 240, 0.002, is_tuned=False),
+    Task("half_noisy_experts", "a stack of 8 experts, of which every second one has targets 100 times as large",
+         stress.HalfNoisyExperts(64), UNCLIPPED, 240, 0.002, is_tuned=False),
     Task("spikes", "a regression with clipping, in which 1 batch in 40 has 100,000 times the gradient",
          stress.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
     Task("two_losses", "two losses of different sizes on one trunk, each with its own Adam",
@@ -215,7 +217,9 @@ LONG = (
     _longer("contrastive", 0.008),
     _longer("vocabulary", 0.016),
 )
+MUON_LONG = _longer("muon", 0.016)
+"""It counts in no spec's efficiency, since automatic mode goes no lower than `four_bits` with Muon."""
 FEW_WORKERS = _with_workers(2, pretraining=0.008, flow_small=0.008, contrastive=0.008, vocabulary=0.032)
 MANY_WORKERS = _with_workers(16, pretraining=0.016, flow_small=0.016, contrastive=0.016, vocabulary=0.032)
 WITH_EFFICIENCY = (*ORDINARY, *LONG, *FEW_WORKERS, *MANY_WORKERS)
-TASKS = {task.name: task for task in (*WITH_EFFICIENCY, *STRESS_TESTS)}
+TASKS = {task.name: task for task in (*WITH_EFFICIENCY, MUON_LONG, *STRESS_TESTS)}

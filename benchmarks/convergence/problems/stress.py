@@ -127,6 +127,18 @@ class HalfDenseTargets(_Regression):
         return _DenseTargets([noise.roll(index) for index, noise in enumerate(of_experts)], self.transposed)
 
 
+@dataclass(frozen=True)
+class HalfNoisyExperts(_Regression):
+    """As `HalfDenseTargets`, but all targets of every second expert are noisy. A block of a codec has two experts."""
+
+    experts: int = 8
+    factor: float = 100.0
+
+    def model(self) -> nn.Module:
+        of_experts = _units(self.factor, 2)[: self.experts] - 1
+        return _DenseTargets([noise.expand(WIDTH // self.experts) for noise in of_experts], transposed=False)
+
+
 class _DenseTargets(nn.Module):
     """`noise` has the size of each target's additional noise, by expert."""
 
