@@ -43,7 +43,8 @@ def _choose_reduction(group: Any) -> None:
         group.force_sum_reduction_for_comms = True
     elif (factor := group.gradient_divide_factor) is not None:
         group.force_sum_reduction_for_comms = not has_one_shard
-        dtype = group.mp_policy.reduce_dtype or group.mp_policy.param_dtype or group.fsdp_params[0].sharded_param.dtype
+        first = group.fsdp_params[0]
+        dtype = first.mp_policy.reduce_dtype or first.mp_policy.param_dtype or first.sharded_param.dtype
         needs_sums = dtype not in (torch.float32, torch.bfloat16)
         if has_one_shard and needs_sums and factor != 1 and torch.__version__ < "2.16":
             message = f"--shards leaves a module one shard, and torch would apply its divide factor twice in {dtype}"

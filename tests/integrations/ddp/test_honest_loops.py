@@ -52,11 +52,11 @@ def evaluation_before_the_first_step(model: relaxc.DistributedDataParallel, rank
 
 
 def weights_switched_after_a_resume(model: relaxc.DistributedDataParallel, rank: int) -> None:
-    """A schedule-free optimizer is saved in evaluation mode, and its train() changes the weights."""
+    """A schedule-free optimizer is saved in evaluation mode, and its train() changes the weights. A period restarts."""
     train(model, optimizer := loops.sgd(model), rank, 2)
     model.relaxed.load_state_dict(copy.deepcopy(model.relaxed.state_dict()))
     model.module[0].weight.data.mul_(0.5)
-    train(model, optimizer, rank, 4)
+    train(model, optimizer, rank, 6)
 
 
 def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> None:

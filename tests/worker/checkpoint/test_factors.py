@@ -11,6 +11,7 @@ import torch
 from matrix_specs import LOWRANK, MATRIX_SPECS
 from pool import Pool
 from same_members import end_view, same_members
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 Arrays = dict[str, Any]
 
@@ -32,12 +33,15 @@ def of_kind(state: Arrays, prefix: str) -> Arrays:
 
 
 def state_after(rank: int, _workers: int, spec: str, steps: int, loaded: Arrays | None) -> Arrays:
-    _, _, relaxed = trained(rank, spec, steps)
+    """Return the plan's state, with the weights as a further key."""
+    model, _, relaxed = trained(rank, spec, steps)
     if loaded is not None:
-        relaxed.load_state_dict({key: torch.tensor(v) if isinstance(v, list) else v for key, v in loaded.items()})
-    state = {key: value.tolist() if torch.is_tensor(value) else value for key, value in relaxed.state_dict().items()}
+        tensors = {key: torch.tensor(v) if isinstance(v, list) else v for key, v in loaded.items()}
+        vector_to_parameters(tensors.pop("model"), model.parameters())
+        relaxed.load_state_dict(tensors)
+    state = relaxed.state_dict() | {"model": parameters_to_vector(model.parameters())}
     relaxed.detach()
-    return state
+    return {key: value.tolist() if torch.is_tensor(value) else value for key, value in state.items()}
 
 
 @pytest.mark.slow

@@ -35,6 +35,7 @@ def gradients(mesh, factor, dtype, way):
 
 
 if DEVICE == "cuda":
+    os.environ["LOCAL_RANK"] = str(RANK)  # The pretended hosts share their GPUs, and torch binds NCCL to this one.
     torch.cuda.set_device(RANK)
 dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
 MESHES = {
