@@ -143,19 +143,20 @@ def test_saving_on_one_worker_only(pool: Pool) -> None:
     pool.run(one_saves, 2)
 
 
-def saved_by(rank: int, workers: int) -> dict[str, Any]:
+def saved_by(rank: int, workers: int) -> tuple[dict[str, Any], dict[str, Any]]:
     model, optimizer = kit("")
     relaxed = loops.plan(SPECS["choco"]).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     saved = relaxed.state_dict()
     relaxed.detach()
-    return saved
+    return saved, model.state_dict()
 
 
-def taken_up_by(rank: int, workers: int, union: dict[str, Any]) -> dict[str, Any]:
+def taken_up_by(rank: int, workers: int, union: dict[str, Any], weights: dict[str, Any]) -> dict[str, Any]:
     model, optimizer = kit("")
     relaxed = loops.plan(SPECS["choco"]).attach(model, optimizer)
+    model.load_state_dict(weights)
     relaxed.load_state_dict(union)
     found = relaxed.state_dict()
     for t in range(3, 5):
@@ -167,9 +168,9 @@ def taken_up_by(rank: int, workers: int, union: dict[str, Any]) -> dict[str, Any
 @pytest.mark.slow
 def test_another_number_of_workers(pool: Pool) -> None:
     """States of each worker are averaged, and control continues."""
-    states = pool.run(saved_by, 2)
+    states, weights = zip(*pool.run(saved_by, 2), strict=True)
     union = {key: value for state in states for key, value in state.items()}
-    for rank, found in enumerate(pool.run(taken_up_by, 3, union)):
+    for rank, found in enumerate(pool.run(taken_up_by, 3, union, weights[1])):
         for name in ("seen", "around"):
             key = f"state/{name}/0.weight/rank"
             wanted = (states[0][f"{key}0"].double() + states[1][f"{key}1"].double()) / 2
