@@ -7,7 +7,7 @@ DEFAULT = tuple(candidate.spec for candidate in CANDIDATES)
 """The autotuner's candidates, from the finest to the coarsest."""
 RECOMMENDED = {
     "late_updates": "if the default is still communication-bound, preferably with IID data",
-    "late_signs": "if even `late_updates` is communication-bound",
+    "late_signs": "if even `late_updates` is communication-bound; `--set period=N` fits it to a slower link",
     "low_rank": "to fine-tune a large transformer at 2 Gbit/s or less; it fails on unnormalized regression targets",
 }
 """The specs that the guides recommend for `--spec`, each with the situation that it is for."""

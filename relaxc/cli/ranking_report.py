@@ -157,7 +157,7 @@ class RankingReport:
 
 
 def _risks(spec: str) -> str:
-    change = next(each.change for each in LOCAL_STEPS if each.spec == spec)
+    change = next(each.change for each in LOCAL_STEPS if spec.startswith(each.spec))
     return f"With this spec, {change}, so your final loss may be higher. It does worse with non-IID data."
 
 

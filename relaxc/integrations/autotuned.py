@@ -18,6 +18,7 @@ from relaxc.attach.ddp_hook import DdpHook
 from relaxc.attach.plan import Plan
 from relaxc.autotune.bottleneck_search import BottleneckSearch
 from relaxc.autotune.observer import ObservedModel
+from relaxc.autotune.period_advice import PeriodAdvice
 from relaxc.autotune.summary import PlanPeriod
 from relaxc.autotune.times import typical_step
 from relaxc.autotune.traffic import find_layout, gradient_bytes
@@ -62,7 +63,7 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
         parameters, group = worker.checked.parameters, group or dist.group.WORLD
         layout = find_layout(group, parameters.device, shard_of(parameters)[1])
         name = worker.scheduled.manifest.title.removesuffix(".relax")
-        period = PlanPeriod(name, "the user has given it", shards=layout.shards)
+        period = PlanPeriod(name, "the user has given it", shards=layout.shards, period_advice=PeriodAdvice.of(worker))
         ranks, is_asynchronous = dist.get_process_group_ranks(group), worker.programs.async_exchanges is not None
         period.search = BottleneckSearch(name, ranks, is_asynchronous, key=parameters.device.type)
         adapter.watcher = ObservedModel(period, parameters.device, layout, gradient_bytes(parameters.tensors, dtype))

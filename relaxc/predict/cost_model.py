@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.efficiency import Efficiency, for_workers
+from relaxc.predict.efficiency import PERIODS, Efficiency, for_workers, with_period
 from relaxc.predict.host_rates import GLOO_RATE, PCIE_RATE
 
 TOLERANCE = 0.03
@@ -22,6 +22,8 @@ NOTABLE_FACTOR = 1.15
 """A run tries a plan only if it is predicted to be this many times as fast. A smaller ratio may be noise."""
 MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
+LINK_MARGIN = 1.2
+"""A step with local steps that the link limits was measured at up to this many times its predicted time."""
 LAST_BYTES_FRACTION = 1 / 3
 """The smallest fraction of an exchange that can't overlap with the backward pass, since its gradients come last."""
 LATENCIES = 2
@@ -139,19 +141,32 @@ class Workload:
     def estimate(self, candidate: Candidate | None) -> Estimate:
         """Predict a step with `candidate`, or with torch's own exchange for None."""
         sent = self.exchange_bytes(candidate)
-        # The kernels compete with the model for the processor, so no overlap hides them.
-        kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         efficiency = efficiency_of(candidate, self.hosts).median
         if candidate is not None and candidate.has_local_steps:  # Each worker then keeps its own buffers.
-            return Estimate(candidate, sent, self._local_step(candidate, kernels), efficiency)
+            computing, transfer = self._local_times(candidate)
+            return Estimate(candidate, sent, max(computing, transfer + LATENCIES * self.latency), efficiency)
+        # The kernels compete with the model for the processor, so no overlap hides them.
+        kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         broadcast = 8 * self.buffer_bytes / self.rate
         waiting = broadcast + self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
         return Estimate(candidate, sent + self.buffer_bytes, self.computing + kernels + waiting, efficiency)
 
-    def _local_step(self, candidate: Candidate, kernels: float) -> float:
-        """Return the seconds of a step with local steps, which hide the link but not the traffic within a host.
+    def local_steps(self) -> tuple[Candidate, Candidate]:
+        """Return LOCAL_STEPS, of which the last one has its best period."""
+        first, tunable = LOCAL_STEPS
+        computing, transfer = self._local_times(tunable)
+        period = best_period(computing, LINK_MARGIN * PERIODS[0] * transfer, self.latency, self.hosts)
+        return first, tunable._replace(
+            spec=with_period(period),
+            matrix_bits=tunable.matrix_bits * PERIODS[0] / period,
+            embedding_bits=tunable.embedding_bits * PERIODS[0] / period,
+            vector_bits=tunable.vector_bits * PERIODS[0] / period,
+        )
 
-        No trial checks this estimate. So it assumes that the GPUs of a host have only PCIe.
+    def _local_times(self, candidate: Candidate) -> tuple[float, float]:
+        """Return the seconds for which a local step computes, and the seconds for which it occupies the link.
+
+        The first include the traffic within a host. No trial checks them, so a host's GPUs are assumed to have PCIe.
         """
         sent, followers = self.exchange_bytes(candidate), self.per_host - 1
         elements = sum(each.elements for each in self.parameters)
@@ -161,10 +176,10 @@ class Workload:
             inner, forwarded = PCIE_RATE, 0.0
             added = GPU_LOCAL_STEP_SECONDS * elements + (results / inner if followers else 0.0)
         else:
-            inner, forwarded, added = GLOO_RATE, followers * results, kernels
+            inner, forwarded, added = GLOO_RATE, followers * results, self.kernel_seconds * elements
         host_mean = 2 * followers / self.per_host * sum(each.bytes for each in self.parameters) / inner
         transfer = max(8 * sent / self.rate, (sent / self.shards + forwarded) / GLOO_RATE)
-        return max(self.computing + added + self._exposed(None, host_mean), transfer + LATENCIES * self.latency)
+        return self.computing + added + self._exposed(None, host_mean), transfer
 
     def _exposed(self, candidate: Candidate | None, transfer: float) -> float:
         """Return the seconds of a transfer of the gradients that don't overlap with the backward pass."""
@@ -246,7 +261,25 @@ def plan_to_try(workload: Workload, candidates: Iterable[Candidate], time_to_los
     return best(faster) if faster else None
 
 
+class _Period(NamedTuple):
+    period: int
+    time_to_loss: float
+
+
+def best_period(computing: float, transfer: float, latency: float, workers: int) -> int:
+    """Return the period with which TUNABLE reaches a loss soonest, among those whose efficiency is known.
+
+    A step takes at least `computing` seconds. The exchanges of a whole period occupy the link for `transfer` seconds.
+    """
+    periods = []
+    for period in range(PERIODS[0], PERIODS[-1] + 1):
+        if efficiency := for_workers(with_period(period), workers, depends_on_workers=True):
+            step = max(computing, transfer / period + LATENCIES * latency)
+            periods.append(_Period(period, step / efficiency.median))
+    return best(periods).period
+
+
 def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:
     """Return the best spec with local steps, if its time to a loss is much shorter than `time_to_loss`."""
-    local = best(map(workload.estimate, LOCAL_STEPS))
+    local = best(map(workload.estimate, workload.local_steps()))
     return local if MUCH_FASTER * local.time_to_loss <= time_to_loss else None

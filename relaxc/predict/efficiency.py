@@ -8,13 +8,16 @@ The table has a row for each spec, task and number of workers. An `Efficiency` s
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import cache
+from math import log
 from statistics import median
 from typing import Literal, NamedTuple
 
 import msgspec
+import numpy as np
 
 from relaxc.base.resources import MissingResource, folder
 
@@ -27,17 +30,19 @@ WORKERS = 4
 """The number of workers in most measurements."""
 FEWEST_TASKS = 2
 """One task gives no efficiency, since a spec may match DDP on one task and need four times the steps on another."""
+TUNABLE, PERIODS = "late_signs", (4, 8, 16, 32)
+"""The spec whose period relaxc fits to a link, and its measured periods. The first one is its default."""
 
 
 class Measurement(msgspec.Struct, frozen=True):
     """A row of the table: the efficiency of one spec on one task."""
 
     spec: str
-    """The name of a spec of the library, the text of a statement, or ALONE."""
+    """The name of a spec of the library, a result of `with_period`, the text of a statement, or ALONE."""
     task: str
     workers: int
-    suite: Literal["short", "long", "other"]
-    """The short or the long tasks of the recommended specs, or the tasks on which other specs have run."""
+    suite: Literal["short", "long", "periods", "other"]
+    """The short or the long tasks of the recommended specs, those of PERIODS, or those of the other specs."""
     steps: int
     efficiency: float
 
@@ -90,8 +95,20 @@ def shipped() -> tuple[Measurement, ...]:
     return msgspec.json.decode(path.read_bytes(), type=tuple[Measurement, ...])
 
 
+def with_period(period: int) -> str:
+    """Return the name of TUNABLE with a period. It has the words that follow `--spec` in a command."""
+    return TUNABLE if period == PERIODS[0] else f"{TUNABLE} --set period={period}"
+
+
+def period_in(name: str) -> int | None:
+    """Return the period that a result of `with_period` sets, or None if the name sets none."""
+    return int(found[1]) if (found := re.fullmatch(rf"{TUNABLE} --set period=(\d+)", name)) else None
+
+
 def all_measured(name: str) -> list[Efficiency]:
     """Return a spec's efficiency for each number of workers and each suite, by descending number of tasks."""
+    if period_in(name):
+        return [found] if (found := for_workers(name, WORKERS, depends_on_workers=True)) else []
     groups = defaultdict(list)
     for row in _rows_of(name):
         groups[row.workers, row.suite].append(row)
@@ -120,6 +137,8 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
     """
     if name == DDP or (name != ALONE and workers == 1):
         return Efficiency(1.0, 1.0, 1.0)
+    if period := period_in(name):
+        return _for_period(period, workers)
     counts = [each.basis.most_workers for each in all_measured(name) if each.basis]
     measured_workers = min((count for count in counts if count >= workers), default=max(counts, default=0))
     always = () if depends_on_workers else ("long",)
@@ -132,8 +151,27 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
     return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > measured_workers)
 
 
+def _for_period(period: int, workers: int) -> Efficiency | None:
+    """Return the efficiency of TUNABLE, times the fraction of it that each task of PERIODS keeps with this period.
+
+    The fractions are interpolated over the logarithm of the period. Beyond PERIODS there is no result.
+    """
+    rows = {(row.spec, row.task): row for row in shipped() if row.suite == "periods"}
+
+    def fraction(first: Measurement) -> Measurement:
+        values = [rows[with_period(each), first.task].efficiency / first.efficiency for each in PERIODS]
+        return msgspec.structs.replace(first, efficiency=float(np.interp(log(period), np.log(PERIODS), values)))
+
+    kept = summarize([fraction(row) for row in rows.values() if row.spec == TUNABLE])
+    usual = for_workers(TUNABLE, workers, depends_on_workers=True)
+    if kept is None or usual is None or not PERIODS[0] <= period <= PERIODS[-1]:
+        return None
+    figures = usual.median * kept.median, usual.low * kept.low, usual.high * kept.high
+    return Efficiency(*figures, kept.basis, is_extrapolated=workers > WORKERS)
+
+
 def _rows_of(name: str) -> list[Measurement]:
-    return [row for row in shipped() if row.spec == name]
+    return [row for row in shipped() if row.spec == name and row.suite != "periods"]
 
 
 def summarize(rows: Sequence[Measurement]) -> Efficiency | None:

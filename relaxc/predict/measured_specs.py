@@ -10,24 +10,29 @@ from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
 from relaxc.predict import efficiency
-from relaxc.predict.efficiency import ALONE
+from relaxc.predict.efficiency import ALONE, TUNABLE, period_in, with_period
 
 
 def name_of(spec: Spec) -> str:
     """Return the name of the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
-    names = dict.fromkeys(row.spec for row in efficiency.shipped() if row.spec != ALONE)
+    names = dict.fromkeys(row.spec for row in efficiency.shipped() if row.spec != ALONE and not period_in(row.spec))
+    if (period := spec.settings.get("period", "").strip()).isdecimal():
+        names[with_period(int(period))] = None
     wanted = [(use.selector, _computation(use)) for use in spec.uses]
     return next((name for name in names if efficiency.all_measured(name) and _computation_of(name) == wanted), "")
 
 
-def source_of(name: str) -> Source:
-    """Return the text of a spec that the table names."""
-    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax")
+def source_of(name: str) -> tuple[Source, dict[str, str]]:
+    """Return the text and the settings of a spec that the table names."""
+    if period := period_in(name):
+        return source_of(TUNABLE)[0], {"period": str(period)}
+    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax"), {}
 
 
 @cache
 def _computation_of(name: str) -> list[object]:
-    return [(use.selector, _computation(use)) for use in check(parse(source_of(name)), {}).uses]
+    source, settings = source_of(name)
+    return [(use.selector, _computation(use)) for use in check(parse(source), settings).uses]
 
 
 def _computation(use: Use) -> object:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -19,7 +20,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import relaxc
+from relaxc.predict import efficiency
 
+SHIPPED = efficiency.shipped
 BOTH = ["four_bits", "late"]
 NAMED = {
     "plain": BOTH,
@@ -98,3 +101,14 @@ def follow_advice(rank: int, workers: int, loop: str) -> list[str]:
 @pytest.mark.parametrize("loop", [loop if loop == "no optimizer" else pytest.param(loop, marks=SLOW) for loop in NAMED])
 def test_each_spec_that_the_log_names_trains_the_same_loop(pool: Pool, loop: str) -> None:
     assert pool.run(follow_advice, 4 if "subgroup" in loop else 2, loop)[0] == NAMED[loop]
+
+
+def suggestion_on_a_very_slow_link(rank: int, workers: int) -> list[str]:
+    with simulated_link("ab", 60 * SLOW_LINK) as link, patch.object(efficiency, "shipped", SHIPPED):
+        train("plain", None, None)
+    return re.findall(r"`(.*)` may reach a loss", "\n".join(link.lines))
+
+
+def test_the_suggestion_names_the_period(pool: Pool) -> None:
+    (option,) = pool.run(suggestion_on_a_very_slow_link, 2)[0]
+    assert re.fullmatch(r"--spec late_signs --set period=\d+", option)

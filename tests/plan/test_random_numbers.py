@@ -74,7 +74,7 @@ def test_a_permutation_contains_each_number_once(count, seed):
 @given(st.integers(1, 200), st.integers(1, 200))
 def test_stagger_offsets_are_spread_evenly(total, period):
     offsets = [stagger_offset(n, total, period) for n in range(total)]
-    assert offsets[0] == 0 and max(offsets) < period and offsets == sorted(offsets)
+    assert offsets[0] == period - 1 and min(offsets) >= 0 and offsets == sorted(offsets, reverse=True)
     counts = Counter(offsets)
     per_offset = [counts[offset] for offset in range(period)]
     assert max(per_offset) - min(per_offset) <= 1
@@ -90,8 +90,15 @@ def test_stagger_offsets_balance_the_elements_of_each_iteration(sizes, period):
     assert max(elements.values()) <= total / period + max(sizes)
 
 
+def test_the_idle_turns_follow_a_large_parameter():
+    """A counter that starts at `offset` reaches the period in the iteration `period - offset`."""
+    sizes = [50, 10, 10, 10, 10, 10]
+    turns = [10 - stagger_offset(before, 100, 10) for before in accumulate(sizes[:-1], initial=0)]
+    assert turns == [1, 6, 7, 8, 9, 10]
+
+
 def test_stagger_offsets_by_hand():
-    assert [stagger_offset(n, 4, 100) for n in range(4)] == [0, 25, 50, 75]
+    assert [stagger_offset(n, 4, 100) for n in range(4)] == [99, 74, 49, 24]
     assert [stagger_offset(n, 4, p) for n, p in ((3, 2.5), (3, 0.5), (3, float("inf")), (3, float("nan")))] == [
         1,
         0,

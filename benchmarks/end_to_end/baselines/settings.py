@@ -7,9 +7,11 @@ from typing import Any
 
 from benchmarks.step_time.steps.timing import Cluster
 from benchmarks.support.results import Results, Row
+from relaxc.predict.efficiency import with_period
 
 RELAXC_RESULTS, LIBRARY_RESULTS, POWERSGD_RESULTS = Results.of_scripts(__file__, "relaxc", "libraries", "powersgd")
 TIMES, WHOLE_RUN, AGREEMENT = Results.of_scripts(__file__, "times", "whole_run", "agreement")
+(PERIOD_RESULTS,) = Results.of_scripts(__file__, "periods")
 SEEDS = (0, 1, 2)
 TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
 """Two tasks of benchmarks/convergence. This study trains them longer, since a short run is unfair to long periods."""
@@ -41,7 +43,7 @@ class Network:
         key: The name in result files.
         name: The name in tables.
         default: The plan that the autotuner picks.
-        named: The spec with local steps that `relaxc predict` ranks first.
+        named: The spec with local steps that `relaxc predict` ranks first, with its period.
     """
 
     key: str
@@ -54,8 +56,11 @@ class Network:
 NETWORKS = (
     Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), "four_bits", "late_updates"),
     Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), "two_bits", "late_updates"),
-    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), "two_bits", "late_signs"),
+    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), "two_bits", with_period(6)),
 )
+SLOWEST_CLUSTER = Cluster(4, 25, "25ms", COMPUTE_SECONDS)
+SLOWEST_SPECS = (with_period(4), with_period(22))
+"""periods.py compares the default period on this cluster with the period that `relaxc predict` advises."""
 CHECKED_NETWORK = NETWORKS[1]
 """whole_run.py checks the estimate for the named spec of this network."""
 

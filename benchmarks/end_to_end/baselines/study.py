@@ -147,11 +147,11 @@ class Study:
         """
         tuned = self._ranked(self.trials(library), network)[0]
         setting = min(tuned, replace(tuned, rate=1.0), key=lambda each: self.count(self.test_task, each))
-        return Result(setting, self._counts_of_seeds(setting), step_time(network, setting))
+        return Result(setting, self.counts_of_seeds(setting), step_time(network, setting))
 
     def of_spec(self, spec: str, network: Network, micro_batches: int = 1) -> Result:
         """Return the result of relaxc, which keeps DDP's learning rate as an unchanged script does."""
-        return Result(spec, self._counts_of_seeds(spec), timed_step(network, spec, micro_batches))
+        return Result(spec, self.counts_of_seeds(spec), timed_step(network, spec, micro_batches))
 
     def of_powersgd(self, network: Network) -> Result:
         """Return the result of PowerSGD with the rank that is fastest on this network."""
@@ -180,7 +180,7 @@ class Study:
             *(spec for spec in [LOW_RANK_SPEC] if self._convergence_runs.mark(spec, wide)),
         ]
 
-    def _counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
+    def counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
         return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)
 
 

@@ -9,7 +9,6 @@ import msgspec
 
 from relaxc.base import resources
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.params import with_settings
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.manifest import Manifest
@@ -25,7 +24,7 @@ def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
     names = [name for name in library.specs() if words(Source.read(folder / f"{name}.relax").text) == own]
     settings = [words(f"{name}={value}") for name, value in sorted(spec.settings.items())]
     graphs = [sha256(graph).hexdigest() for graph in dict.fromkeys(graphs_in(msgspec.json.encode(manifest)))]
-    text = words(with_settings(spec.source, spec.settings))
+    text = words(spec.text)
     return *(" ".join([name, *settings]) for name in names), " ".join([text, *graphs]), manifest.hash
 
 

@@ -393,7 +393,7 @@ class Streaming:
 def test_streaming_diloco_is_delayed_and_staggered(workers: int) -> None:
     parameters = [Parameter(n, f"p{n}", (SIZE,), "f64") for n in range(3)]
     interpreter = Interpreter(algorithm(STREAMING), parameters, workers, SEED, [start()] * 3, Momentum())
-    wanted = [Streaming(workers, head) for head in (0, 2, 4)]
+    wanted = [Streaming(workers, head) for head in (5, 3, 1)]
     applied = set()
     for t in range(30):
         grads = [[drawn(t, 10 * w + n) for n in range(3)] for w in range(workers)]

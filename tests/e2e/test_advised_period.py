@@ -1,0 +1,80 @@
+"""A user follows the advice of `relaxc predict` and of the log on emulated hosts, and changes the period of a run."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from emulated_hosts import skip_without_hosts
+from forked_python import forked_python
+from waiting import HANG
+
+pytestmark = [pytest.mark.slow, pytest.mark.optimized]
+
+LINK = "100kbps, 1ms"
+SCRIPT = """
+import os, sys, time, torch, torch.distributed as dist
+from torch import nn
+
+steps = int(sys.argv[1])
+torch.manual_seed(0)
+model = nn.Sequential(*(nn.Linear(64, 64, bias=False) for _ in range(int(sys.argv[2]))))
+optimizer, file = torch.optim.AdamW(model.parameters()), f"{os.environ.get('RANK')}.pt"
+if "RANK" in os.environ:
+    dist.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(model)
+if os.path.exists(file) and "resume" in sys.argv:
+    for part, state in zip((model, optimizer), torch.load(file)):
+        part.load_state_dict(state)
+for step in range(steps):
+    time.sleep(0.05)
+    model(torch.randn(8, 64)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+torch.save([model.state_dict(), optimizer.state_dict()], file)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _with_the_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_without_hosts()
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SCRIPT)
+
+
+def relaxc(*arguments: str) -> str:
+    command = [sys.executable, "-m", "relaxc", *arguments]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=False)
+    print(ended.stdout, ended.stderr)
+    assert ended.returncode == 0
+    return " ".join((ended.stdout + ended.stderr).split())
+
+
+def run(options: str, *arguments: str, link: str = LINK) -> str:
+    command = [sys.executable, "-m", "relaxc", "run", "--report", "report.json", *shlex.split(options)]
+    return relaxc("hosts", "--network", link, "--", *command, "--", *forked_python(), "train.py", *arguments)
+
+
+def test_the_printed_command_sends_the_predicted_bytes() -> None:
+    output = relaxc("predict", "--network", LINK, "--hosts", "2", "--", sys.executable, "train.py", "100", "16")
+    options, period = re.search(r"relaxc run (--spec late_signs --set period=(\d+)) -- COMMAND", output).groups()
+    percent = float(re.search(rf"period={period} \S+ \S+ \w+ \S+ \(.*?\) (\S+) %", output)[1])
+    run(options, str(4 * int(period)), "16")
+    report = json.loads(Path("report.json").read_text())
+    assert 100 * report["bytes"] / report["torch_bytes"] == pytest.approx(percent, rel=0.03)
+
+
+def test_the_summary_of_a_run_that_waits_names_a_longer_period() -> None:
+    assert int(re.search(r"`--set period=(\d+)` may reach a loss sooner", run("--spec late_signs", "48", "16"))[1]) > 4
+
+
+def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
+    assert "--set period" not in run("--spec late_signs", "10", "2", link="100Mbps")
+    assert "the plan resumes" in run("--spec late_signs --set period=4", "10", "2", "resume", link="100Mbps")
+    log = run("--spec late_signs --set period=16", "10", "2", "resume", link="100Mbps")
+    assert "20: the plan starts anew from the weights in the model, since the state belongs to another spec" in log

@@ -1,0 +1,62 @@
+"""`late_signs` gets the period that suits the link, and an efficiency that follows the period."""
+
+from __future__ import annotations
+
+import re
+from itertools import pairwise
+
+import pytest
+from sample_plans import profile_of
+
+from relaxc.cli.main import status
+from relaxc.predict.cost_model import best_period
+from relaxc.predict.efficiency import PERIODS, for_workers, shipped, with_period
+
+
+def efficiency(period: int, workers: int = 4) -> float | None:
+    found = for_workers(with_period(period), workers, depends_on_workers=True)
+    return found and found.median
+
+
+@pytest.mark.parametrize("workers", [2, 4, 16, 64])
+def test_the_efficiency_falls_with_the_period_and_is_unknown_beyond_the_measured_ones(workers: int) -> None:
+    assert all(shorter > longer for shorter, longer in pairwise(efficiency(p, workers) for p in range(4, 33)))
+    assert efficiency(3, workers) is None and efficiency(33, workers) is None
+
+
+def test_each_period_has_run_on_four_tasks_of_which_one_has_a_vocabulary() -> None:
+    for period in PERIODS:
+        tasks = {row.task for row in shipped() if (row.spec, row.suite) == (with_period(period), "periods")}
+        assert len(tasks) >= 4 and "vocabulary" in tasks
+
+
+@pytest.mark.parametrize(
+    ("transfer", "latency", "periods"), [(1, 0, [4]), (12, 0, [11, 12]), (1e6, 0, range(28, 33)), (1, 5, [4])]
+)
+def test_the_best_period_just_hides_the_transfer(transfer: float, latency: float, periods: list[int]) -> None:
+    assert best_period(1.0, transfer, latency, 4) in periods
+
+
+def test_explain_shows_the_efficiency_of_the_period(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", "late_signs", "--set", "period=12"]) == 0
+    assert f"statistical efficiency: {efficiency(12):.2f} " in capsys.readouterr().out
+    assert status(["explain", "late_signs", "--set", "period=64"]) == 0
+    assert "statistical efficiency: not measured" in capsys.readouterr().out
+
+
+def predicted(network: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
+    profile = profile_of([10_000] * 10, forward=0.05, backward=0.05)
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *_: profile)
+    assert status(["predict", "--hosts", "4", "--model", "m:m", "--computation", "0.1", "--network", network]) == 0
+    return " ".join(capsys.readouterr().out.split())
+
+
+def test_predict_names_the_period_unless_it_is_the_default(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert "--set" not in predicted("2Mbps", monkeypatch, capsys)
+    output = predicted("200kbps", monkeypatch, capsys)
+    (period,) = set(map(int, re.findall(r"relaxc run --spec late_signs --set period=(\d+) -- COMMAND", output)))
+    assert 8 < period < 16 and output.startswith("4 hosts would pay off only with a named spec")
+    assert re.search(rf"period={period} \S+ \S+ ms {efficiency(period):.2f} ", output)
+    assert predicted("10kbps", monkeypatch, capsys).startswith("4 hosts would not pay off")
