@@ -1,7 +1,5 @@
 """Sphinx configuration. `make docs` builds the site into build/docs, with the repository as the source folder."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 $ torchrun --nproc-per-node 2 examples/accumulate_amp_clip.py
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import torch

@@ -6,8 +6,6 @@ FSDP2 all-gathers the weights and reduce-scatters the gradients within a replica
 the communication between replicas, and compresses it.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from task import batches, classifier, parse_arguments, report, split

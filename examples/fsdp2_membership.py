@@ -11,8 +11,6 @@ $ wait $!
 $ kill $store
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -3,8 +3,6 @@
 $ torchrun --nproc-per-node 2 examples/muloco.py
 """
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from task import batches, classifier, parse_arguments, report, split

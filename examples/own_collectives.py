@@ -6,8 +6,6 @@ The optimizer is sharded within each host, where links are fast. Between the hos
 all-reduce of the gradient shards.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import torch

@@ -1,7 +1,5 @@
 """The task of all examples: a small classifier for the handwritten digits that come with scikit-learn."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ Each host compiles the spec here. You can also compile it on one host (`relaxc c
 folder. The workers compare their plans in `attach`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 

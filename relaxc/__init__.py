@@ -8,8 +8,6 @@ To train with a plan, wrap the model in `DistributedDataParallel(model, spec="FO
 uses an `Exchange`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from relaxc.version import __version__

@@ -3,8 +3,6 @@
 Errors in the source of a spec are SpecErrors (compiler/syntax/diagnostics.py).
 """
 
-from __future__ import annotations
-
 
 class RelaxError(Exception):
     """The base class: an error with a `code`, a `message` that states the problem, and `help` on how to fix it.

@@ -1,7 +1,5 @@
 """The names that a user imports, and what `compile` accepts as a spec."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -33,9 +31,3 @@ def test_a_bare_name_never_means_a_file(tmp_path: Path, monkeypatch: pytest.Monk
     assert caught.value.help == "write ./mine for the file or folder of this name"
     with pytest.raises(FileNotFoundError):
         pipeline.read_spec("absent.relax")
-
-
-def test_a_membership_is_refused_with_a_torch_that_cannot_clone_a_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("relaxc.elastic.membership.TCPStore", object)
-    with pytest.raises(RelaxError, match=r"RX0669.*torch 2\.8"):
-        relaxc.membership("127.0.0.1:1")

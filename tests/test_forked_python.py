@@ -1,7 +1,5 @@
 """The client of tests/support/forked_python/ behaves like a new Python."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Pool workers survive the cleanup after a task, and a crash fails only one test (tests/support/pool.py)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

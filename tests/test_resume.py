@@ -1,7 +1,5 @@
 """`make test-all` goes on after an interruption (tests/support/resume.py)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`make test-all` runs a seeded sample of the cases of each parametrized test (tests/support/sampling.py)."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Rules that are checked on the sources. import-linter checks the imports between folders (see pyproject.toml)."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -18,14 +18,14 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11" # the oldest supported version
+          python-version-file: .python-version
       - name: Make room for two builds of torch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Allow the user namespaces that emulated hosts need
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --all
       - if: ${{ !cancelled() }}
-        run: make --keep-going fuzz fuzz-gpu fuzz-newest-torch ARGS="--seconds 1200"
+        run: make --keep-going fuzz fuzz-gpu ARGS="--seconds 1200"
 
   without-pins: # finds what a new release of Python, torch or transformers has changed
     runs-on: ubuntu-24.04

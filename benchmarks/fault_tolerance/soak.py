@@ -4,8 +4,6 @@ The link loses 1 % of its packets, and a worker stalls every 17 seconds. In one 
 In another one, a host loses its link. The results are counts and processor times, so all modes run side by side.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

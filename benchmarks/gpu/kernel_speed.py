@@ -4,8 +4,6 @@ The speed and the bandwidth are relative to the copy, and are medians over round
 two arguments: the number of elements in the tensor, and a JSON file for the results.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

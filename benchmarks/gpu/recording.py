@@ -30,7 +30,7 @@ class Call(NamedTuple):
     fields: list[str]
 
     @staticmethod
-    def parse(line: str) -> "Call":
+    def parse(line: str) -> Call:
         thread, *words = line.split()
         kind, *fields = words[1:] if words[0] == "note" else words
         return Call(thread, kind, fields)
@@ -97,7 +97,7 @@ class Recording:
         path.write_bytes(gzip.compress(json.dumps(asdict(self)).encode(), compresslevel=1))
 
     @staticmethod
-    def load(path: Path) -> "Recording":
+    def load(path: Path) -> Recording:
         saved = json.loads(gzip.decompress(path.read_bytes()))
         kernels = {symbol: Kernel(*facts) for symbol, facts in saved.pop("kernels").items()}
         return Recording(**saved, kernels=kernels)

@@ -22,7 +22,7 @@ WIDTH = 512
 """The matrix of the model has 64 blocks of the codec, so each of up to 64 workers owns at least one."""
 
 
-def train(plan: "relaxc.Plan | None", counted: int, meter: Meter) -> Row:
+def train(plan: relaxc.Plan | None, counted: int, meter: Meter) -> Row:
     torch.manual_seed(0)
     module = nn.Linear(WIDTH, WIDTH, bias=False)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.01)

@@ -41,7 +41,7 @@ def split_settings(name: str) -> tuple[str, dict[str, str]]:
     return spec, dict(setting.split("=", 1) for setting in settings)
 
 
-def compiled(name: str) -> "relaxc.Plan":
+def compiled(name: str) -> relaxc.Plan:
     spec, settings = split_settings(name)
     return relaxc.compile(spec, settings=settings)
 

@@ -30,7 +30,7 @@ def commit_of(folder: Path) -> str | None:
     try:
         changes = git("--no-optional-locks", "status", "--porcelain", "--untracked-files=no", "--", *inputs)
         return git("rev-parse", "--short=8", "HEAD") + ("-dirty" if changes else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 
@@ -52,12 +52,12 @@ class Results:
     path: Path
 
     @classmethod
-    def beside(cls, script: str) -> "Results":
+    def beside(cls, script: str) -> Results:
         """Return the result file of a script, which has the script's name with the suffix .jsonl."""
         return cls(Path(script).with_suffix(".jsonl"))
 
     @classmethod
-    def of_scripts(cls, report: str, *scripts: str) -> list["Results"]:
+    def of_scripts(cls, report: str, *scripts: str) -> list[Results]:
         """Return the result files of scripts in the folder of the file `report`, without importing the scripts."""
         return [cls(Path(report).parent / f"{script}.jsonl") for script in scripts]
 

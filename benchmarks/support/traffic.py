@@ -13,7 +13,7 @@ class Traffic:
     sent: int
     received: int
 
-    def __sub__(self, earlier: "Traffic") -> "Traffic":
+    def __sub__(self, earlier: Traffic) -> Traffic:
         return Traffic(self.sent - earlier.sent, self.received - earlier.received)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from multiprocessing.connection import Connection, wait
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,12 +15,11 @@ import torch.distributed as dist
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
 from relaxc.tools.hosts.in_host import die_with, enter
 
-T = TypeVar("T")
 FORK = multiprocessing.get_context("fork")
 """A new process would spend as long on its imports as a short run does on training."""
 
 
-def on_workers(function: Callable[[], T], workers: int, network: str = "", per_host: int = 1) -> T:
+def on_workers[T](function: Callable[[], T], workers: int, network: str = "", per_host: int = 1) -> T:
     """Call `function` on each worker of a Gloo process group, and return the result of rank 0.
 
     `network` is a link such as "20Mbps, 25ms", or empty for loopback. `per_host` consecutive ranks share a host and its

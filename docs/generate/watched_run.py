@@ -7,12 +7,9 @@ import argparse
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from benchmarks.support.results import Results, parse_arguments
-
-if TYPE_CHECKING:
-    from relaxc import Plan
+lazy from relaxc import Plan
 
 RESULTS = Results(Path(__file__).with_suffix(".jsonl"))
 SPECS = ("four_bits", "late_updates", "gossipgrad")
@@ -23,7 +20,7 @@ COMPUTE_SECONDS = 0.04
 METRICS = ("wait_fraction", "compression_error", "drift")
 
 
-def train(plan: "Plan") -> dict[str, list[float | None]]:
+def train(plan: Plan) -> dict[str, list[float | None]]:
     """Train a small network, and return the values of each metric in all intervals."""
     import torch
     from torch import nn

@@ -1,7 +1,5 @@
 """Averages gradients with a plain all-reduce: between ZeRO's replicas, and before a named spec has its optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -5,8 +5,6 @@ ranks that write. With local steps or gossip, Adam's two moments would then come
 a nonzero first moment and a second moment of 0 would get a huge update after the resume.
 """
 
-from __future__ import annotations
-
 from functools import cache, wraps
 from typing import Any
 

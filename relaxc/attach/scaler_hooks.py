@@ -1,7 +1,5 @@
 """Wraps the methods of a GradScaler, which has no hooks, to report the steps that loss scaling runs or skips."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -3,8 +3,6 @@
 torch's global hooks can't be added or removed while they run. Watchers can, so a watcher may attach or detach a plan.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """Finds what limits a step, from the samples of all ranks: the computation, a straggler, or the network."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Sequence
@@ -89,7 +87,7 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     step = _typical_per_step((sample.seconds for sample in merged), span)
     network = _typical_per_step((sum(sample.waits) for sample in merged), span)
     straggling = _typical_per_step(map(_wait_for_slowest, by_sample), span)
-    by_sender = zip(*map(_sending_seconds, by_sample), strict=False)
+    by_sender = zip(*map(_sending_seconds, by_sample), strict=True)
     sending = min((_typical_per_step(seconds, span) for seconds in by_sender), default=0.0)
     sending = min(max(sending, network), step)  # The exchanges of several engines may overlap.
     is_notable = max(network, straggling) > (NOTABLE_FACTOR - 1) * (step - network - straggling)

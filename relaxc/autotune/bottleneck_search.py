@@ -4,8 +4,6 @@ In a *round*, each rank writes its samples once, and rank 0 evaluates them. Unli
 waits for the result. If a rank has ended, rank 0 keeps the result of the last complete round.
 """
 
-from __future__ import annotations
-
 import socket
 import weakref
 from collections import deque

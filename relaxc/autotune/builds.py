@@ -3,17 +3,15 @@
 That process imports this module too. It never imports torch, and it imports the compiler only if it has to compile.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
+lazy import torch
 
 from relaxc.autotune.early_build import stop_runtime_build
 from relaxc.base import resources
@@ -24,16 +22,10 @@ from relaxc.build.kernels import ALL_DTYPES, Targets
 from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError, RelaxError
 from relaxc.predict.cost_model import CANDIDATES
-
-if TYPE_CHECKING:
-    import torch
-
-    from relaxc.attach.plan import Plan
+lazy from relaxc.attach.plan import Plan
 
 KIND = "autotuned"
 """The folder of these plans in the cache."""
-
-Result = TypeVar("Result")
 
 
 class BuildRequest(msgspec.Struct, frozen=True):
@@ -165,7 +157,7 @@ def build_default_plans(dtypes: tuple[str, ...] = ("f32",), architectures: Seque
     run_in_parallel(partial(build_runtime, torch=torch), *(partial(build_candidate, each.spec) for each in CANDIDATES))
 
 
-def run_in_parallel(*builds: Callable[[], Result]) -> list[Result]:
+def run_in_parallel[Result](*builds: Callable[[], Result]) -> list[Result]:
     """Run each build in a thread, and return the results. The compilers that they wait for don't hold the GIL."""
     with ThreadPoolExecutor(len(builds)) as pool:
         return list(pool.map(lambda build: build(), builds))

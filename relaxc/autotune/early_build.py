@@ -1,7 +1,5 @@
 """Starts the runtime's build when a script imports torch, so that it overlaps with loading the model and the data."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

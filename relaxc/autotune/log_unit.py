@@ -4,8 +4,6 @@ In the log, a *step* is an optimizer step. The autotuner and the run summary cou
 outside of no_sync(). If a step has several of them, the log calls them micro-batches.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from torch.optim.optimizer import register_optimizer_step_post_hook

@@ -1,7 +1,5 @@
 """Names a longer period for a run of `late_signs` that waits for the network."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from relaxc.autotune.bottleneck import Bottleneck

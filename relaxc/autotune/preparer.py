@@ -1,7 +1,5 @@
 """Builds the plan for the next trial in the background, while training continues."""
 
-from __future__ import annotations
-
 import socket
 
 import torch

@@ -4,8 +4,6 @@ Each process appends its report to a key. Rank 0 merges the reports, and the oth
 background thread makes these calls, so the training loop never blocks on the store.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import threading

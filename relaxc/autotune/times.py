@@ -1,7 +1,5 @@
 """Step-time statistics: each process's samples, and the typical step that is computed from all samples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from statistics import fmean, median_low
 from typing import NamedTuple

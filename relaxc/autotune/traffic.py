@@ -1,7 +1,5 @@
 """Measures the uncompressed communication volume and the replica layout, from which `Workload` predicts a step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

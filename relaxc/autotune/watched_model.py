@@ -1,7 +1,5 @@
 """`WatchedModel`: notifies the process's autotuner of each gradient exchange of a model."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 

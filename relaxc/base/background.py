@@ -6,8 +6,6 @@ process without privileges can't raise a priority again. So `SpareCores` measure
 host.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal
@@ -20,13 +18,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from pkgutil import resolve_name
 from tempfile import TemporaryFile
-from typing import IO, Generic, TypeVar, get_type_hints
+from typing import IO, get_type_hints
 
 import msgspec
 
 from relaxc.errors import RelaxError
-
-Result = TypeVar("Result")
 
 PROGRAM = "from relaxc.base.background import serve; serve({function!r}, {parent})"
 IDLE = "--idle"
@@ -90,14 +86,14 @@ def start_idle_session() -> None:
             return
 
 
-class _Outcome(msgspec.Struct, Generic[Result], frozen=True):
+class _Outcome[Result](msgspec.Struct, frozen=True):
     """The last line of the process's output."""
 
     result: Result | None = None
     error: str = ""
 
 
-class BackgroundCall(Generic[Result]):
+class BackgroundCall[Result]:
     """Starts a process that calls `function(argument)`. The process ends with this object, or with its parent.
 
     `function` has the form "module:name", and its parameter has a type annotation. The argument and the result travel

@@ -1,7 +1,5 @@
 """Cache files with a checksum: a truncated or corrupt file counts as a cache miss."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -8,8 +8,6 @@ the lines go. A line is written to stderr only if no handler would receive it. `
 drops the level INFO.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Writes the reports and pictures that a user has asked for."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -18,8 +18,6 @@ signal expires, and the supervisor renames itself: `pkill -f relaxc` and `pkill 
 The supervisor runs this file by its path, and imports only the standard library, so it starts in milliseconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Imports a user's object that a command line names as `module:name`, and finds the user's line in a traceback."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import re

@@ -13,8 +13,6 @@ A *listing* is a JSON file in a folder with the size and SHA-256 of every other 
 *fingerprint* of the installed relaxc keeps a cached plan from being used after relaxc itself has changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil
@@ -77,7 +75,7 @@ def read_listing(folder: Path, name: str) -> Listing | None:
     """The listing `name` of `folder`, or None if it is missing or cut short."""
     try:
         return msgspec.json.decode((folder / name).read_bytes(), type=Listing)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

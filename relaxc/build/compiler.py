@@ -4,8 +4,6 @@ A plan requires only the instruction sets that compilers use for ordinary loops.
 flag such as `pku` would make the plan unusable.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re
@@ -161,7 +159,7 @@ def _identify(command: tuple[str, ...]) -> Compiler | None:
         output = subprocess.run(
             [*command, *PRINT_MACROS], capture_output=True, text=True, timeout=60, check=True
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     macros = dict(line.split(" ", 2)[1:3] for line in output.splitlines() if line.count(" ") >= 2)
     if "__cplusplus" not in macros:

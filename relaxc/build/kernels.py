@@ -3,8 +3,6 @@
 A plan contains the results for its *targets*. `attach` compiles for any other processor or dtype that it meets.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compiles and caches a program or a library that consists of one C++ file and doesn't use torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from relaxc.build import cache

@@ -4,8 +4,6 @@
 After printing the facts, the process loads the cached runtime. So any later failure is a failure of the runtime.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

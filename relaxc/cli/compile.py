@@ -1,7 +1,5 @@
 """`relaxc compile`. Users run it after each edit of a spec, so it imports torch only if there is a model."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 It works without torch, without a compiler and without a home folder.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import json

@@ -4,8 +4,6 @@
 finding, so that the earlier findings survive a crash.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import asdict

@@ -3,8 +3,6 @@
 relaxc/integrations/run/recorder.py profiles the steps inside the script's processes.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

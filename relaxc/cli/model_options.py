@@ -1,24 +1,19 @@
 """Parses `--model`, `--network` and related options, for the commands that trace a model or predict a step time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING
+
+lazy from rich.console import Console
+lazy from torch import nn
 
 from relaxc.base.user_code import describe, import_object
 from relaxc.errors import BuildError, ModelError, UsageError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from torch import nn
-
-    from relaxc.model.profile import Profile
-    from relaxc.plan.manifest import ModelTrace
-    from relaxc.plan.parameters import Parameter
-    from relaxc.predict.network import Network
+lazy from relaxc.model.profile import Profile
+lazy from relaxc.plan.manifest import ModelTrace
+lazy from relaxc.plan.parameters import Parameter
+lazy from relaxc.predict.network import Network
 
 WIDE = 160
 """The width of the output, in columns, if it goes to a file or a pipe."""
@@ -56,7 +51,6 @@ def read_model(module: nn.Module, sample: str | None) -> tuple[Sequence[Paramete
     """Return the parameters of a model, and its trace on `--sample`. Raises UsageError, ModelError (RX04)."""
     from relaxc.model.parameters import read_parameters
     from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
-    from relaxc.plan.manifest import ModelTrace
 
     if sample is None:
         trace = ModelTrace(failure="there is no --sample")
@@ -126,8 +120,6 @@ def with_hosts_of(network: Network, processes: int, shards: int) -> Network:
 
 
 def console() -> Console:
-    from rich.console import Console
-
     return Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else WIDE)
 
 

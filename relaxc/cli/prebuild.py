@@ -1,7 +1,5 @@
 """`relaxc prebuild`: fills this host's cache with the runtime and the kernels of the default plans."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from relaxc.autotune.builds import architectures_of, build_default_plans, run_in_parallel

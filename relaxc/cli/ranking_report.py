@@ -1,7 +1,5 @@
 """The output of `relaxc predict`: whether more hosts pay off, a table of the plans, and the commands to run them."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ and sends a port number such as 4711. The service then connects to 10.0.0.2:4711
 The new connection carries no data, and the service doesn't tell the client whether the connection has succeeded.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """`relaxc specs`: lists the library, with the recommended specs first and the others by family."""
 
-from __future__ import annotations
-
 import sys
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """`relaxc store`: runs a standalone TCPStore, as the rendezvous point for elastic training."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

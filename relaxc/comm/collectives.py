@@ -4,8 +4,6 @@ The objects are numbers, strings, tensors, and lists and dictionaries of these. 
 torch.load with `weights_only` rejects all other types.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections import deque

@@ -11,8 +11,6 @@ A worker whose loop has stalled writes its position to the store. A worker that 
 the awaited workers. A straggler is behind too, but it has not made more collective calls.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum

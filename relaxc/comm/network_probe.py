@@ -4,8 +4,6 @@ The first process of each host measures, with one peer and in one direction at a
 delay the acknowledgements of the other direction. The measurement needs no C++ runtime.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

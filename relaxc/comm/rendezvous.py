@@ -1,7 +1,5 @@
 """The rendezvous of `attach`: the workers meet through the store, and a timeout names each missing worker."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket
@@ -92,7 +90,7 @@ def own_client(store: Store) -> Store:
 
     A client of a TCPStore serves one call at a time, so a thread of the script that waits for a key blocks all others.
     """
-    if store not in _own_clients and hasattr(store, "clone") and _accepts_clients(_innermost(store)):  # from torch 2.8
+    if store not in _own_clients and _accepts_clients(_innermost(store)):
         _own_clients[store] = store.clone()
     return _own_clients.get(store, store)
 

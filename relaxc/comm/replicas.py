@@ -3,8 +3,6 @@
 These calls need no plan, so they also work while torch synchronizes the gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """A fallback process group that sends a plan's control messages through the store, if Gloo can't connect."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads keys of a store in few round trips. A store's own `get` takes two for each key, and waits for a missing key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from relaxc.base.torch_compat.distributed import Store

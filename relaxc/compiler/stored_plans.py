@@ -1,7 +1,5 @@
 """Reads the spec that a plan's folder has stored, whichever release has written it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

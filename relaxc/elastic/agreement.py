@@ -1,7 +1,5 @@
 """Runs the membership protocol for one process: follows the views, and decides which records to write."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """`GradientGuard`: zeroes a worker's NaN or Inf gradients in elastic training, so that they don't spread."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Deletes the keys of past views, so that the store doesn't grow with each membership change."""
 
-from __future__ import annotations
-
 import re
 import time
 
@@ -20,14 +18,12 @@ class OldViews:
         self._store = store
         self._view = 0
         self._keys: list[str] = []
-        self._can_list = True
 
     def delete_some(self, view: int) -> None:
         """Delete some keys of the views before number `view`. Raises StoreLostError."""
-        if view != self._view and self._can_list:
-            self._can_list = False  # The store of an older torch answers this request by closing the connection.
+        if view != self._view:
             self._keys = [key for key in self._store.list_keys() if _is_old(key, view)]
-            self._view, self._can_list = view, True
+            self._view = view
         end = time.monotonic() + SECONDS_PER_CALL
         while self._keys and time.monotonic() < end:
             self._store.delete(self._keys.pop())

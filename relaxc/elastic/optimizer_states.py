@@ -1,7 +1,5 @@
 """Copies optimizer states from one worker to another, bitwise exactly."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from operator import methodcaller

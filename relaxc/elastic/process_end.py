@@ -1,7 +1,5 @@
 """Ends the process of an elastic worker after SIGTERM or a hang, but never within a save."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

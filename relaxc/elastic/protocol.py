@@ -11,8 +11,6 @@ joined, except the lost ones. For example, view 4 has the members A, B and C, an
 `Report(B)` and `Report(A)`. After the third record each worker knows that view 5 has A and B, as ranks 0 and 1.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -117,7 +115,7 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
         return ExchangeError("RX0653", message, "give all workers the same number")
     try:
         of_run = msgspec.json.decode(other_signature, type=dict[str, str | list[str]])
-    except (msgspec.DecodeError, ValueError):  # the store has lost them
+    except msgspec.DecodeError, ValueError:  # the store has lost them
         of_run = dict(signature)
     details = (
         f"{what}: the run has {items[0]}, the worker {items[1]}"

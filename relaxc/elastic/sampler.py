@@ -1,7 +1,5 @@
 """`ElasticBatchSampler`: keeps the global batch size constant, and draws each sample about once per epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sized
 
 import torch

@@ -3,8 +3,6 @@
 The store holds nothing that the members can't write again, and no value in it is trusted to be well-formed.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time
@@ -14,7 +12,7 @@ from contextlib import suppress
 from datetime import timedelta
 from math import inf
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,7 +33,6 @@ CALL_TIMEOUT = 10.0
 UNAVAILABLE_AFTER = 2.0
 """Seconds without an answer after which the store counts as unavailable."""
 RECORDS = msgspec.json.Decoder(Record)
-T = TypeVar("T")
 
 
 class StoreConnection:
@@ -53,7 +50,7 @@ class StoreConnection:
         self._thread = threading.Thread(target=self._serve, args=(open_store,), name="relaxc store", daemon=True)
         self._thread.start()
 
-    def call(self, function: Callable[[Any], T], on_wait: Callable[[float], None]) -> T:
+    def call[T](self, function: Callable[[Any], T], on_wait: Callable[[float], None]) -> T:
         """Return `function(store)`. `on_wait` is called with the seconds so far, and may raise an error to give up.
 
         Time in which this process was stopped is not counted.
@@ -157,7 +154,7 @@ class RunStore:
     def is_unavailable(self) -> bool:
         return self.connected_at is None or self._own.is_unavailable(1.0)
 
-    def call_shared(self, function: Callable[[Any], T], seconds: float) -> T:
+    def call_shared[T](self, function: Callable[[Any], T], seconds: float) -> T:
         """Return `function(store)`, or raise StoreLostError after `seconds`. Any thread may call this method."""
         connection = self.shared
 
@@ -167,7 +164,7 @@ class RunStore:
 
         return connection.call(function, give_up)
 
-    def _call(self, function: Callable[[Any], T]) -> T:
+    def _call[T](self, function: Callable[[Any], T]) -> T:
         self._check(0.0)
         return self._own.call(function, self._check)
 
@@ -197,8 +194,7 @@ class RunStore:
         self._call(lambda store: store.delete_key(key))
 
     def list_keys(self) -> list[str]:
-        """Return the keys of the run, or no keys with a version of torch that can't list them."""
-        return self._call(lambda store: store.list_keys() if hasattr(store, "list_keys") else [])
+        return list(self._call(lambda store: store.list_keys()))
 
     def append(self, view: int, records: Sequence[Record]) -> None:
         """Append records to a log. They begin with a new line, since the line before them may be cut short."""
@@ -221,7 +217,7 @@ class RunStore:
         self._published_text = text
         try:
             self.published = msgspec.json.decode(text, type=View) if text else View(0)
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             self.published = None
 
     def read_iteration(self) -> int:
@@ -306,7 +302,7 @@ class ViewStore(RecoverableStore):
         ):  # also for a malformed value, since the next view has new keys
             raise StaleViewError(str(error))
 
-    def _call(self, function: Callable[[Any], T]) -> T:
+    def _call[T](self, function: Callable[[Any], T]) -> T:
         return self._current.connection.call(function, self._check_wait)
 
     def _check_wait(self, seconds: float) -> None:
@@ -330,7 +326,7 @@ class ViewStore(RecoverableStore):
         return True
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        return self._call(lambda store: store.multi_get([self._prefix + key for key in keys]))
+        return list(self._call(lambda store: store.multi_get([self._prefix + key for key in keys])))
 
     def append(self, key: str, value: str) -> None:
         self._call(lambda store: store.append(self._prefix + key, value))

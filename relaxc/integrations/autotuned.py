@@ -1,7 +1,5 @@
 """Connects the DDP, FSDP2 and ZeRO adapters to the autotuner (relaxc/autotune/)."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ Once this module is imported, each optimizer and GradScaler is recorded when it 
 by a single scan of the garbage collector's objects.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import weakref

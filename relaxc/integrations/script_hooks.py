@@ -4,8 +4,6 @@ A plan averages the gradients, so it may replace only torch's built-in averaging
 log the gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Describes DDP's broadcast of a model's buffers, which precedes each forward pass and which no plan compresses."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Inspects a model's parameters, storage and shards, and rejects unsupported models."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Records which module holds each parameter and buffer, and detects if the script replaces a parameter or module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

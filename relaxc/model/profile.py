@@ -1,7 +1,5 @@
 """The profile of a model: when its gradients are ready and when its weights are read. Predictions use these times."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Computes `optimizer.effective_weight_decay`: the fraction of a weight that a step removes, divided by `lr`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A pass factors the Gram matrix AᵀA + sI into RᵀR, and replaces A by AR⁻¹.
 definite if A is rank-deficient. In f32, each pass divides the condition number by a few hundred.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

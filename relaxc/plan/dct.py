@@ -10,8 +10,6 @@ the last bits of a cosine, so it is computed in f64 by the operations below, whi
 rounded once. runtime/relaxrt/cpu/dct.h does the same in C++.
 """
 
-from __future__ import annotations
-
 import math
 
 TERMS = 9

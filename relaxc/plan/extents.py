@@ -4,8 +4,6 @@ A parameter is a matrix whose rows are the outputs of its layer, and whose colum
 counts the rows, and all other dimensions count the columns. The role `transposed` swaps the two sides.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil
 

@@ -25,8 +25,6 @@ The *owner* of a block is the rank that reduces it. The owner depends only on th
 workers. So buckets and pieces never change a result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field

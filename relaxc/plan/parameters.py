@@ -1,7 +1,5 @@
 """Parameters of a model, and the selectors that assign them to the statements of a spec."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

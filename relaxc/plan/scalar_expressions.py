@@ -12,8 +12,6 @@ return 1.0 or 0.0, and every value except 0 counts as true. No value raises an e
 - wrap(x, m) is x - m * round(x / m), the number nearest to 0 that differs from x by a multiple of m.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The momentum that weight prediction needs. `attach` and `relaxc simulate` give the same warning (RX0433)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

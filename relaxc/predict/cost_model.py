@@ -5,11 +5,9 @@ adds the time of the plan's kernels. It only picks the plan to try: in a run, th
 decide. `relaxc predict` uses the same model (ranking.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
@@ -239,10 +237,7 @@ class _HasTimeToLoss(Protocol):
     def time_to_loss(self) -> float: ...
 
 
-_Plan = TypeVar("_Plan", bound=_HasTimeToLoss)
-
-
-def best(plans: Iterable[_Plan]) -> _Plan:
+def best[Plan: _HasTimeToLoss](plans: Iterable[Plan]) -> Plan:
     """Return the best of `plans`, which go from the finest to the coarsest.
 
     A plan replaces the best plan before it only if its time to a loss is shorter by more than TOLERANCE.

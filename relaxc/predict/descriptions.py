@@ -1,7 +1,5 @@
 """Puts the analysis of traffic.py into words, for `relaxc explain` and for editors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from relaxc.compiler.analysis.summary import BodySummary, split_gradient_exchange

@@ -6,8 +6,6 @@ number of steps in which the plan reaches it. If DDP needs 80 steps and the plan
 The table has a row for each spec, task and number of workers. An `Efficiency` summarizes the rows of several tasks.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Maps between a spec and its name in the table of efficiencies. Unlike efficiency.py, it needs the compiler."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from relaxc.base.resources import folder

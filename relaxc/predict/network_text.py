@@ -1,7 +1,5 @@
 """Parses the text of the option `--network`, such as "1Gbps, 200us", and formats a network as text."""
 
-from __future__ import annotations
-
 from relaxc.base.units import (
     LATENCY_WANTED,
     LOSS_WANTED,

@@ -1,7 +1,5 @@
 """Formats a predicted iteration as text: a chart and a summary of its timeline, and tables of its buckets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

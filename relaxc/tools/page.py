@@ -3,8 +3,6 @@
 The page has the plan's ratio to DDP, the next plan to try, the timeline as an SVG, and the buckets.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

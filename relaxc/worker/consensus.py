@@ -1,7 +1,5 @@
 """Temporarily replaces the weights by the average of all workers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

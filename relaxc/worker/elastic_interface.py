@@ -1,7 +1,5 @@
 """Defines the callbacks through which a worker calls elastic training."""
 
-from __future__ import annotations
-
 from relaxc.worker.base_worker import BaseWorker
 
 

@@ -1,7 +1,5 @@
 """Lends the gradients to the kernels of a step, and hides from the optimizer those that it must not apply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

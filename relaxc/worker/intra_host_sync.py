@@ -16,8 +16,6 @@ checksum of its weights. The receiver compares this report with its own in the n
     Ranks 0, 1 and 2 share a host, and report to ranks 1, 2 and 0. If only rank 1 skips its step, 1 and 2 raise RX0605.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import torch

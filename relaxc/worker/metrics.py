@@ -1,7 +1,5 @@
 """Computes the metrics of a run, for `stats()`, `metrics()` and the periodic log line."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ computes a different norm on each worker, and a GradScaler finds an overflow on 
 treat the synchronized gradients differently, and the replicas would drift apart.
 """
 
-from __future__ import annotations
-
 import torch
 
 from relaxc.build import native

@@ -1,7 +1,5 @@
 """Prepares all workers to restart a plan together, after a checkpoint was loaded or an optimizer was replaced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ With local gradients one worker may drop its gradients and skip the step alone, 
 large. The other workers then wait for its part of the step's exchanges, so `SkipDetector` reports the skip.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ For example, `signs` decodes to 1 or -1 at any loss scale, and a GradScaler woul
 Such a codec may also decode Inf and NaN to finite values, so the workers report overflows in a separate message.
 """
 
-from __future__ import annotations
-
 import torch
 
 from relaxc.errors import ExchangeError

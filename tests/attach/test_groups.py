@@ -1,7 +1,5 @@
 """Any process group, several models, and collectives of the user beside those of the plan."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from datetime import timedelta

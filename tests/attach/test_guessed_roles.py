@@ -1,7 +1,5 @@
 """If a spec selects by a role that had to be guessed, each way to attach it gives one warning."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from itertools import chain
 from typing import Any

@@ -1,8 +1,6 @@
 """Attach refuses models that a plan cannot serve. Every worker raises an error with a remedy, and no model is
 changed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

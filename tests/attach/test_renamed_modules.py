@@ -1,7 +1,5 @@
 """A spec with local steps compiles, although torch has renamed a part of its distributed checkpoints."""
 
-from __future__ import annotations
-
 import pytest
 from families import FAMILIES
 from forked_python import forked_python

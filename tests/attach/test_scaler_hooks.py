@@ -1,7 +1,5 @@
 """Each step that a GradScaler skips is reported once, and only to the plan of its optimizer."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

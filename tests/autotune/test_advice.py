@@ -1,7 +1,5 @@
 """A loop that has trained in automatic mode also trains with each `--spec` that its log has named."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """The bottleneck that follows from given times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import PropertyMock, patch
 

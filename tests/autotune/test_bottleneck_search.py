@@ -1,7 +1,5 @@
 """Real workers find their bottleneck. Only the tests move the clock, so the machine's load doesn't matter."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """DDP's broadcast of the buffers counts in the autotuner's formula and in the run summary."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from typing import Any

@@ -1,7 +1,5 @@
 """A plan is built in the background."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """The autotuner switches to a plan with `equilibrate`, and its check of the means knows the scales."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import loops

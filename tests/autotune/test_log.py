@@ -1,7 +1,5 @@
 """The autotuner's log is short and true, and the summary counts the bytes that torch would have sent."""
 
-from __future__ import annotations
-
 import re
 import socket
 from types import SimpleNamespace
@@ -57,7 +55,7 @@ def lines_of_a_run(rank: int, workers: int, hosts: str, wait: float, case: str =
 
 
 def assert_lines(lines: list[str], *patterns: str) -> None:
-    assert len(lines) == len(patterns) and all(map(re.fullmatch, patterns, lines)), lines
+    assert len(lines) == len(patterns) and all(map(re.fullmatch, patterns, lines, strict=True)), lines
 
 
 @pytest.mark.parametrize(("hosts", "wait", "plan"), [("ab", 0.03, "four_bits"), ("aa", 10, "three_bits")])

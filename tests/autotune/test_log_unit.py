@@ -1,7 +1,5 @@
 """In all lines of the log, a step is an optimizer step, however the script accumulates gradients."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Autotuning under the loops of real scripts: several models, ranks that differ, pauses, copies and join()."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

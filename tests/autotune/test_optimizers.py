@@ -1,7 +1,5 @@
 """The autotuner keeps four bits for optimizers that orthogonalize or precondition with matrices."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Autotuning under loops in which a call of the wrapper or of the optimizer is not what it seems to be."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import contextmanager, nullcontext
 from typing import Any

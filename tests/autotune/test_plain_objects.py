@@ -1,7 +1,5 @@
 """An autotuned plan puts nothing on the script's module or optimizer, and torch's own forward pass runs."""
 
-from __future__ import annotations
-
 import pickle
 
 import loops

@@ -1,7 +1,5 @@
 """Which plan a run tries, and whether it keeps the plan."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """An autotuned plan leaves nothing in a checkpoint, and starts anew. The summary of a named spec counts on."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The last lines of a run, and its report."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Only the time that all processes wait for the network counts as a wait."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

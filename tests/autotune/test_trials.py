@@ -1,7 +1,5 @@
 """In automatic mode, a run is torch's own until a plan pays. It tries the plan, and it can go back."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import nullcontext

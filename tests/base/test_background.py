@@ -1,7 +1,5 @@
 """A call in a background process: its result, its errors and its end."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A checked file is either read completely or treated as absent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

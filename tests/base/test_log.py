@@ -1,7 +1,5 @@
 """The logger `relaxc`: visible by default, and subject to the application's configuration except under `relaxc run`."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

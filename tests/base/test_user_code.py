@@ -1,7 +1,5 @@
 """Finding the line of user code that caused an exception."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The comparison with other libraries tunes each library fairly, and computes its times correctly."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The chaos benchmark reads private attributes of a plan, so a change of relaxc can break it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

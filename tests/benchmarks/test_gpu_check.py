@@ -1,11 +1,7 @@
 """The check of GPUs, as far as it can be tested without training. tests/gpu/test_rehearsal.py runs the whole check."""
 
-from __future__ import annotations
-
-import ctypes
 import json
 import re
-import runpy
 import shlex
 import socket
 import subprocess
@@ -14,7 +10,6 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -226,22 +221,6 @@ def test_an_interrupted_check_writes_its_page_and_keeps_the_earlier_one(
     assert main([f"--output={tmp_path}"]) == 130
     assert "has not run to its end" in (tmp_path / check.PAGE).read_text()
     assert [path.read_text() for path in tmp_path.glob("gpu-check-*.md")] == ["the earlier results"]
-
-
-@pytest.mark.parametrize(
-    ("driver", "variable", "torch"),
-    [(13_000, "", "torch==2.16.0"), (12_080, "", "torch==2.10.0"), (13_000, "torch==2.7.0", "torch==2.7.0")],
-)
-def test_the_build_of_torch_suits_the_driver(
-    driver: int, variable: str, torch: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sys, "path", [str(ROOT / "tests" / "gpu"), *sys.path])
-    wanted_torch = runpy.run_path(str(ROOT / "tests" / "gpu" / "environment.py"))["wanted_torch"]
-    library = SimpleNamespace(cuDriverGetVersion=lambda reference: setattr(reference._obj, "value", driver))
-    monkeypatch.setattr(ctypes, "CDLL", lambda _name: library)
-    monkeypatch.setenv("GPU_TORCH", variable)
-    monkeypatch.setenv("TEST_GPU", "card")
-    assert wanted_torch() == torch
 
 
 @pytest.mark.parametrize(("gpus", "devices"), [(1, ["0", "0"]), (3, ["0", "1"])])

@@ -1,7 +1,5 @@
 """The counts and the estimates of benchmarks/gpu, for recordings that are written by hand."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

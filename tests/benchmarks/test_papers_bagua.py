@@ -1,7 +1,5 @@
 """The study of Bagua measures what it says."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """SwarmSGD's study measures correctly."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The ranking of `relaxc predict` against the replayed steps of benchmarks/gpu/. Both are estimates."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.gpu.cases import CLUSTERS

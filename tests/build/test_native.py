@@ -1,7 +1,5 @@
 """relaxc/build/native.pyi describes the compiled C++ module."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

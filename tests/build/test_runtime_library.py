@@ -1,7 +1,5 @@
 """Building the runtime, with two small source files instead of runtime/*.cpp, which take a minute."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -219,12 +217,12 @@ def test_an_older_torch_passes_on_the_names_of_its_pybind11(monkeypatch: pytest.
 def test_a_torch_that_is_too_old_is_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for version in ("2.7.0+cu126", "2.10.0a0+git1234", "3.0"):
+    for version in ("2.15.0+cu130", "2.16.0a0+git1234", "3.0"):
         monkeypatch.setattr("torch.__version__", version)
         assert runtime_library.torch_flags().version == version
-    monkeypatch.setattr("torch.__version__", "2.6.0+cu124")
+    monkeypatch.setattr("torch.__version__", "2.14.1+cu130")
     assert compile_with_runtime(tmp_path) == 1
-    assert "error[RX0569]: torch 2.6.0+cu124 is installed" in capsys.readouterr().err
+    assert "error[RX0569]: torch 2.14.1+cu130 is installed" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("version", "lines"), [("2.16.1+cu130", 0), ("2.17.0a0+git1234", 1), ("3.0", 1)])

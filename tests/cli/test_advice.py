@@ -1,7 +1,5 @@
 """First attempts at a spec get advice that leads to the cure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

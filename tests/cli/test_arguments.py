@@ -1,7 +1,5 @@
 """What all commands share: the help, the completion, and the forms in which they take a spec."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

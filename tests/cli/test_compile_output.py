@@ -1,7 +1,5 @@
 """`relaxc compile` says what it has made."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

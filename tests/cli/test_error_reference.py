@@ -1,7 +1,5 @@
 """docs/reference/errors.md explains each error code, and its examples cause the errors."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`relaxc explain --ir` prints each path with its stages, fused kernels and exchanges."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

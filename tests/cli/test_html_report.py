@@ -1,7 +1,5 @@
 """The page of `relaxc explain --html`, for a spec of each family on a fast, a slow and a long link."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

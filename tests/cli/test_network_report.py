@@ -1,7 +1,5 @@
 """`relaxc doctor --network`: its report for invented links, and the command on real processes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

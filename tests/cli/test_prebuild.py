@@ -1,7 +1,5 @@
 """What `relaxc compile` and `relaxc prebuild` put into a plan and the cache, and what works without a C++ compiler."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """The output of `relaxc predict`, and its options. tests/integrations/run/test_predict_script.py runs real scripts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`relaxc store --bind` and `relaxc doctor --store` on loopback. tests/docs/test_internet_guide.py has real NAT."""
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -1,7 +1,5 @@
 """`--set` tunes any spec: its param of this name, or else the clause in each statement that accepts it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`relaxc specs` and `relaxc new`: the library as a place to start from."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

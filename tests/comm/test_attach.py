@@ -1,7 +1,5 @@
 """Workers that differ or are missing at attach. Every worker raises an error that names the difference or the rank."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

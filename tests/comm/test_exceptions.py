@@ -1,8 +1,6 @@
 """Exceptions in the user's forward and backward, and models that are converted, copied or pickled while a plan is
 attached."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

@@ -1,7 +1,5 @@
 """A worker fails during an asynchronous exchange. The others drop the exchange and continue, or say why they cannot."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A worker fails during the training. All others end with an error that names it."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The failure detector: liveness sockets, their history, and the verdicts on awaited workers."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """A worker frees its model without detach(), while a slower worker has not made its last step yet."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

@@ -1,7 +1,5 @@
 """Workers find their network interface on hosts whose names resolve to 127.0.1.1, as on Debian and Ubuntu."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The schedule and the estimator of `relaxc doctor --network`, with simulated times."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """A plan opens only the sockets that it uses. If they don't fit, it raises RX0692 before Gloo aborts the process."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A worker that waits in a collective call of relaxc is not taken for one that has left its loop."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock, patch
 

@@ -1,7 +1,5 @@
 """How processes end: by Ctrl-C, with a working plan, and after a fork. A plan lives as long as its model."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """Under torchrun: a restart after a failure, and Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The choice between NCCL and Gloo from the votes of the workers. tests/gpu/ runs both transports."""
 
-from __future__ import annotations
-
 import pytest
 from cases import one_in
 

@@ -1,7 +1,5 @@
 """The cache serves a plan only as long as all that it was compiled from is unchanged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """docs/how-to/install.md and docs/reference/environment.md say what the code does."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

@@ -1,7 +1,5 @@
 """The commands of docs/how-to/internet.md take hosts behind NAT to a running job."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

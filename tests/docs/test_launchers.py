@@ -4,8 +4,6 @@ The machines are emulated hosts, each with its own name and temporary folder. Ea
 processes, so its daemons end with it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The Markdown files serve a reader of the repository: each relative link, image and anchor leads to a tracked file."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import subprocess

@@ -11,8 +11,6 @@ An example may use these names without defining them:
   example runs on two workers, in a temporary folder.
 """
 
-from __future__ import annotations
-
 import ast
 import doctest
 import inspect

@@ -1,7 +1,5 @@
 """The commands for several hosts work, and avoid torchrun's c10d rendezvous, which unpickles from an open port."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A user follows the advice of `relaxc predict` and of the log on emulated hosts, and changes the period of a run."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A plan that carries the runtime runs where there is no compiler, and where lark and jinja2 are absent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

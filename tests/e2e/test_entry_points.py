@@ -4,8 +4,6 @@ The entry points are `relaxc run --spec`, the wrapper with a compiled folder, an
 workers have learned from each other.
 """
 
-from __future__ import annotations
-
 import re
 import runpy
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Each example runs with the commands that its docstring prints, and learns something."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """Regression tests for problems that a new user ran into."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The emulated link is so slow that the outcome is certain, and the script trains until the log has the awaited line.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

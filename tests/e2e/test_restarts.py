@@ -1,7 +1,5 @@
 """An unchanged script goes on after a restart by torchrun, also with one host fewer (docs/how-to/failed-worker.md)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

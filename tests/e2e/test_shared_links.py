@@ -1,7 +1,5 @@
 """The link of an emulated host with several processes carries about the bytes of a host with one process."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A signal that ends `relaxc run` or `relaxc hosts` leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """A warning of the compiler reaches the author of a spec, on each path from the spec to the training."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

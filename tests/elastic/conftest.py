@@ -4,8 +4,6 @@ No test here depends on the speed of the machine. All workers begin with timeout
 a timeout shortens it when its workers train, and only until the fault has been noticed.
 """
 
-from __future__ import annotations
-
 import pytest
 from member_runs import Run
 

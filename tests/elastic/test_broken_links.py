@@ -1,7 +1,5 @@
 """Workers on emulated hosts that reach the store, but not all other workers."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The round trips of a change of the members don't grow with the workers. A benchmark measures the times."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker whose values aren't finite, or differ from the values of the others, harms no other worker."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The choice of the member whose state a run continues with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

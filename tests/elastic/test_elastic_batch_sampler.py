@@ -1,7 +1,5 @@
 """Workers divide each batch, also when their number changes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The end of an elastic run with an asynchronous spec, whose workers meet at barriers in detach()."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

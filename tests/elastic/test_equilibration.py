@@ -1,7 +1,5 @@
 """The members of an elastic run keep their scales of `equilibrate`, and all have the same."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import loops

@@ -1,7 +1,5 @@
 """A member whose backward pass ends with an exception gets the same error as any worker, and the others go on."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -3,8 +3,6 @@
 The timeout of the workers is longer than that of the tests, so a wait that only ends with the timeout fails its test.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The log of a view stays short, since each member reads all of it in each poll."""
 
-from __future__ import annotations
-
 import time
 from math import inf
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A state transfer may take longer than the timeouts, as long as it makes progress."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

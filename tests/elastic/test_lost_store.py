@@ -1,7 +1,5 @@
 """The store of an elastic run is killed, frozen or damaged, and the run goes on."""
 
-from __future__ import annotations
-
 import os
 from signal import SIGCONT, SIGSTOP
 

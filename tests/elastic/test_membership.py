@@ -1,7 +1,5 @@
 """Workers fail and join while the others train on, in an ordinary loop."""
 
-from __future__ import annotations
-
 import member_runs
 import pytest
 from worker_processes import Worker, WorkerProcesses

@@ -1,7 +1,5 @@
 """A worker that fails again and again waits, and one whose torchrun was killed ends."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Three emulated hosts with torchrun, started with the same command. Workers, links and hosts fail."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

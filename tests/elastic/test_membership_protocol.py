@@ -1,7 +1,5 @@
 """Workers agree on the next view: a model of the protocol, with all orders of report, death and join."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from dataclasses import dataclass, field

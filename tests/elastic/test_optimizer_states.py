@@ -1,7 +1,5 @@
 """A worker that joins takes over the states of an optimizer with their exact values."""
 
-from __future__ import annotations
-
 import torch
 
 from relaxc.elastic.optimizer_states import load_exactly

@@ -1,7 +1,5 @@
 """A pause of all workers is not a hang, even if it is longer than the timeout."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """When relaxc ends a process. The test calls `_poll` itself, with negative time limits that have always expired."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 import pytest

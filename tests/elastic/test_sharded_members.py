@@ -1,7 +1,5 @@
 """The members of a real membership are replicas of two FSDP2 ranks. A replica is the list of its processes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from signal import SIGCONT

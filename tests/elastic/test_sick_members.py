@@ -1,7 +1,5 @@
 """A worker that differs, hangs, sends bad objects or leaves harms only itself, and the log names it."""
 
-from __future__ import annotations
-
 import os
 import re
 from signal import SIGKILL, SIGTERM

@@ -1,14 +1,12 @@
 """Workers form one view after another, each with new process groups."""
 
-from __future__ import annotations
-
 import math
 import os
 import re
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import loops
 import msgspec
@@ -21,8 +19,6 @@ from waiting import until
 
 import relaxc
 from relaxc.comm.failure_detector import LivenessSocket
-from relaxc.elastic.old_views import OldViews
-from relaxc.elastic.store import StoreLostError
 from relaxc.elastic.verdicts import Timers
 from relaxc.errors import ExchangeError, WorkerLost
 
@@ -83,17 +79,6 @@ def keys_after_changes(rank: int, workers: int, port: int) -> set[str]:
 
 def test_the_keys_of_old_views_are_deleted(pool: Pool) -> None:
     assert all({"view/5", "log/4"} <= views for views in pool.run(keys_after_changes, 2, free_port()))
-
-
-def test_a_store_that_cant_list_its_keys_is_asked_only_once() -> None:
-    """tests/e2e/versions/ trains with such a store, which closes the connection at each request."""
-    store = Mock(**{"list_keys.side_effect": StoreLostError("closed")})
-    old_views = OldViews(store)
-    with pytest.raises(StoreLostError):
-        old_views.delete_some(1)
-    for view in (1, 2):
-        old_views.delete_some(view)
-    assert store.list_keys.call_count == 1
 
 
 def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:

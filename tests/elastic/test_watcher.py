@@ -1,7 +1,5 @@
 """What the watcher's thread writes to the store."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, call, patch
 
 from relaxc.elastic.watcher import CHECKS_PER_VIEW_READ, Watcher

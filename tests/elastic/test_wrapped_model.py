@@ -1,7 +1,5 @@
 """A membership under `relaxc.DistributedDataParallel` trains as it does with `Plan.attach`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

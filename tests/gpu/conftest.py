@@ -1,7 +1,5 @@
 """A test fails if the mock GPU reports a mistake in any of its processes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,12 +1,9 @@
 """Makes the Python environment of `make test-gpu` in the folder that the argument names.
 
-It has the newest CUDA build of torch that suits the driver, and takes all other packages from the environment that runs
-this file. Without a real card it leaves out gigabytes of libraries that the mock GPU never calls, such as cuBLAS and cuDNN.
+It has the newest torch, or the one of the variable GPU_TORCH, and takes all other packages from the environment that
+runs this file. Without a real card it leaves out gigabytes of libraries that the mock GPU never calls, such as cuBLAS and cuDNN.
 """
 
-from __future__ import annotations
-
-import ctypes
 import importlib.metadata
 import os
 import re
@@ -27,25 +24,10 @@ UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
 CUOBJDUMP = "nvidia-cuda-cuobjdump==13.2.86"
 """Extracts the PTX of NCCL for the mock GPU."""
 KEPT_REQUIREMENTS = ("cuda-toolkit", "nvidia-cuda-", "nvidia-nccl")
-HEADERS_FOR_CUDA_12 = ("nvidia-cuda-cccl-cu12", "nvidia-cuda-nvcc-cu12")
-"""A build for CUDA 12 requires single packages instead of the toolkit. These packages have its other headers."""
-NEWEST_FOR_CUDA_12 = "torch==2.10.0"
-"""Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
-
-
-def wanted_torch() -> str:
-    """Return pip's arguments for torch: the variable GPU_TORCH, or else the newest build that the driver supports."""
-    if chosen := os.environ.get("GPU_TORCH"):
-        return chosen
-    if not uses_card():
-        return NEWEST
-    version = ctypes.c_int()
-    ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
-    return NEWEST if version.value >= 13_000 else NEWEST_FOR_CUDA_12
 
 
 def main(folder: Path) -> None:
-    torch = wanted_torch()
+    torch = os.environ.get("GPU_TORCH") or NEWEST
     # Any change of this text makes each checkout install torch again.
     wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in, with {CUOBJDUMP}'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
@@ -72,8 +54,6 @@ def libraries_for_mock_gpu(packages: Path) -> list[str]:
     """The requirements for NVRTC and NCCL, for the headers of the mock GPU, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(KEPT_REQUIREMENTS)]
-    if not any(line.startswith("cuda-toolkit") for line in kept):
-        return [*kept, *HEADERS_FOR_CUDA_12]
     return [re.sub(r"\[.*\]", "[cccl,crt,cudart,cupti,nvrtc]", line) for line in kept]
 
 

@@ -1,7 +1,5 @@
 """The test scripts in accelerate's wheel that train with DDP, on two GPUs under `relaxc run`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

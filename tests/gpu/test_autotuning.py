@@ -1,7 +1,5 @@
 """Automatic mode over NCCL: a run is torch's own, times its steps with events, hands over to a plan and goes back."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

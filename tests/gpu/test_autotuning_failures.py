@@ -1,7 +1,5 @@
 """Automatic mode over NCCL never steps with a failed exchange, and a switch never ends a run for lack of memory."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

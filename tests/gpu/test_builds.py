@@ -1,7 +1,5 @@
 """A run on GPUs needs no C++ compiler once the runtime is cached, and compiles nothing after `relaxc prebuild`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

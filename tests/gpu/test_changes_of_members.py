@@ -1,7 +1,5 @@
 """A change of the members on GPUs: it gives the CPU's weights, and needs no second set of the plan's buffers."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 from unittest.mock import patch

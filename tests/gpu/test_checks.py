@@ -1,7 +1,5 @@
 """A check of all weights makes the CPU wait once, and its operators don't grow with the number of tensors."""
 
-from __future__ import annotations
-
 import gpu
 import torch
 from pool import Pool

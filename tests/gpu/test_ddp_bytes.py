@@ -1,7 +1,5 @@
 """The log and the metrics count the same bytes for DDP over NCCL."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import patch
 

@@ -1,6 +1,4 @@
-"""`--shards` leaves the gradients of FSDP2 as they are over NCCL. `make test-versions` tries older versions of torch."""
-
-from __future__ import annotations
+"""`--shards` leaves the gradients of FSDP2 as they are over NCCL. `make test-versions` tries the oldest torch."""
 
 import gpu
 import pytest

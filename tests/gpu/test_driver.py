@@ -1,7 +1,5 @@
 """How a plan's kernels are launched, and what the user reads when the driver refuses them."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import gpu

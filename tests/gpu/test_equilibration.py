@@ -1,7 +1,5 @@
 """On GPUs, `equilibrate` gives the bits of the CPU, and the host waits for it only in a measurement."""
 
-from __future__ import annotations
-
 import gpu
 import loops
 import pytest

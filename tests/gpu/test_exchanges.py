@@ -1,8 +1,6 @@
 """Complete exchanges on a GPU give the bytes of the plan for CPUs, after each iteration and in the state of the
 plan."""
 
-from __future__ import annotations
-
 import gc
 
 import fixed_gradients

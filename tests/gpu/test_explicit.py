@@ -1,7 +1,5 @@
 """`relaxc.Exchange` and `relaxc.comm_hook` on GPUs, over NCCL."""
 
-from __future__ import annotations
-
 import os
 import signal
 

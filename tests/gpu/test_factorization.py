@@ -1,7 +1,5 @@
 """The batched `orthonormal` on difficult factors. On a card, this tests the rounding of cuBLAS and cuSOLVER."""
 
-from __future__ import annotations
-
 import gpu
 from difficult_factors import check_orthonormal, difficult_factors
 from pool import Pool

@@ -1,7 +1,5 @@
 """The calls and the bytes of a step for models of full size on two hosts, in a dry run of the mock GPU."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import gpu

@@ -1,7 +1,5 @@
 """Models that FSDP2 has sharded, with its own streams and NCCL groups: 2 replicas of 2 shards."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 
@@ -103,7 +101,6 @@ def offloaded_gradients(rank: int, workers: int, passes: int) -> None:
 
 @pytest.mark.parametrize("passes", [1, 2])
 def test_a_plan_gets_offloaded_gradients_only_after_their_copy(pool: Pool, passes: int) -> None:
-    """Before torch 2.13, FSDP calls the hooks during the copy. `make test-versions` runs this test with torch 2.11."""
     gpu.needs_devices(2)
     pool.run(offloaded_gradients, 2, passes)
 

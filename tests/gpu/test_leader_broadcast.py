@@ -1,7 +1,5 @@
 """A leader that exchanges over Gloo forwards the results over NCCL. They match a run on CPUs bit for bit."""
 
-from __future__ import annotations
-
 import copy
 import os
 import signal

@@ -1,7 +1,5 @@
 """The habits of training loops on GPUs: a GradScaler, side streams, checkpoints and more give the CPU's weights."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

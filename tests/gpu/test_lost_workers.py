@@ -1,8 +1,6 @@
 """The last of three workers is killed or falls silent. The mock GPU reports any race that the others are left with,
 and the mock NCCL fills the buffers of an aborted call with NaN."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

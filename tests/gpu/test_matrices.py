@@ -1,7 +1,5 @@
 """Specs with matrices on GPUs and over NCCL. cuBLAS and cuSOLVER round differently, within the contract's tolerance."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

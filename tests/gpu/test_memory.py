@@ -1,7 +1,5 @@
 """The count of a plan's memory against torch's allocator, and the warning about large blocks at attach."""
 
-from __future__ import annotations
-
 import gc
 import io
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The mock GPU finds planted mistakes, accepts their corrections, and fails where NCCL fails."""
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """If Gloo can't connect beside NCCL, a plan that only compresses gradients runs over NCCL alone."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The NVRTC that this build of torch brings can build the plans that a run switches to."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

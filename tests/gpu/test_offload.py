@@ -1,7 +1,5 @@
 """attach(offload=True): the same bits, no waits in backward(), and next to no memory on the device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from pathlib import Path

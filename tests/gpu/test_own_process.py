@@ -1,7 +1,5 @@
 """What a plan does to the CUDA state of its process. Each test needs new workers that have not used a GPU."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import threading
@@ -82,6 +80,6 @@ def test_a_process_has_a_context_only_on_its_own_gpu(new_pool: Pool, family: str
 
 @pytest.mark.parametrize("family", ["exact", "delayed", "diloco", "asynchronous"])
 def test_a_freed_model_leaves_no_context_on_another_gpu(new_pool: Pool, family: str) -> None:
-    """Up to torch 2.15, a thread that frees an event selects GPU 0. `make test-versions` runs this with torch 2.8."""
+    """Up to torch 2.15, a thread that frees an event selects GPU 0. `make test-versions` runs this with that version."""
     gpu.needs_devices(2)
     assert new_pool.run(gpus_with_context, 2, family, False) == [[0], [1]]

@@ -1,7 +1,5 @@
 """`relaxc predict` times a script on a GPU with events."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fixed cases of the fuzzer on the mock GPU, whose operators match a CPU bitwise. `make fuzz-gpu` tries new ones."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import gpu

@@ -1,7 +1,5 @@
 """The check of GPUs works on the mock GPU. Whether a run switches its plan depends on the clock, and isn't tested."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Checkpoints, checksums and the guard against values that aren't finite, for a model on a GPU."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

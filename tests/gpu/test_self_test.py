@@ -1,7 +1,5 @@
 """A worker whose GPU can't run the plan's kernels, or gives wrong results, warns and goes on with offload."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

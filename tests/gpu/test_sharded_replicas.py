@@ -1,7 +1,5 @@
 """Two replicas of two GPUs in an elastic run. FSDP uses NCCL within each replica."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

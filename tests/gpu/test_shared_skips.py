@@ -1,7 +1,5 @@
 """The NaN in the local gradients of one worker reaches all workers, and the CPU doesn't wait for its backward pass."""
 
-from __future__ import annotations
-
 import gpu
 import loops
 import pytest

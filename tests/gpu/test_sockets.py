@@ -1,7 +1,5 @@
 """Training between hosts over NCCL's TCP sockets. test_specs.py does the same for each spec of the library."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

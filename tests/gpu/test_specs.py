@@ -1,7 +1,5 @@
 """Every spec of the library trains on GPUs with the bits of the CPU: over Gloo, over NCCL's sockets, and with offload."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 

@@ -1,6 +1,4 @@
-"""A key protects `relaxc store`. The test needs no GPU, but the newest torch, which this folder's environment has."""
-
-from __future__ import annotations
+"""A key protects `relaxc store`."""
 
 import os
 import secrets

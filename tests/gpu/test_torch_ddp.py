@@ -3,8 +3,6 @@
 To see whether a test passes without relaxc, set TEST_WITHOUT_RELAXC=1.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re
@@ -113,7 +111,7 @@ def run_test(rank: int, workers: int, name: str, mode: str, backend: str, folder
         try:
             with served_by_plans():
                 method(test)
-        except (SystemExit, unittest.SkipTest):
+        except SystemExit, unittest.SkipTest:
             return "skipped"
         except Exception:  # noqa: BLE001 - the caller knows the expected errors
             return traceback.format_exc()

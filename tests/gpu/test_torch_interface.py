@@ -1,7 +1,5 @@
 """Scripts train over NCCL as they do with plain torch. The mock GPU reports races, and a wrong order of launches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

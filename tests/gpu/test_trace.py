@@ -1,7 +1,5 @@
 """A model on a GPU is traced, and its workers can connect again over NCCL."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

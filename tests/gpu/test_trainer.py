@@ -1,7 +1,5 @@
 """The Trainer of transformers on GPUs, under `relaxc run` and with `relaxc.ElasticCallback`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

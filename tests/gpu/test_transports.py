@@ -1,7 +1,5 @@
 """Which transport attach takes, and what each transport does while no worker fails."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """Each wait between streams is needed, and the mock GPU notices if it is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

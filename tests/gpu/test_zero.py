@@ -1,7 +1,5 @@
 """DeepSpeed's ZeRO on GPUs under `relaxc run --shards host`, with NCCL within and between two pretended hosts."""
 
-from __future__ import annotations
-
 import gpu
 import pytest
 from zero_runs import assert_same_training, run

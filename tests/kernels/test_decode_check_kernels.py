@@ -1,8 +1,6 @@
 """Kernels of a codec with a decode check against the definition of codecs: messages, failed checks, and decoded
 sums."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 from typing import Any

@@ -1,7 +1,5 @@
 """Fused kernels for CPUs against numpy: messages and memory have the same bits."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 from typing import Any

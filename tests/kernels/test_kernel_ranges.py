@@ -1,7 +1,5 @@
 """Several threads share a kernel: a call with a range of elements computes the blocks that start in the range."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 from collections.abc import Iterator

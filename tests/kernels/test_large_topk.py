@@ -1,7 +1,5 @@
 """topk of large tensors. A sample of the elements gives a first threshold, which must never change the selection."""
 
-from __future__ import annotations
-
 import ctypes
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random fused kernels against compiler/numerics/functions.py, which shares no code with code generation."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 from typing import Any

@@ -1,7 +1,5 @@
 """The helpers of generated kernels have no undefined behaviour on values that a peer may send."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

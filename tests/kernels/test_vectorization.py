@@ -1,7 +1,5 @@
 """g++ vectorizes every loop over the elements of a block."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

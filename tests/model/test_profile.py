@@ -1,7 +1,5 @@
 """The profile that is made from the shapes of the parameters and the time of a step."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.model.profile import estimated_profile, trace_of

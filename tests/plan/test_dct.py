@@ -1,7 +1,5 @@
 """The cosine transform against the cosine of the C library."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

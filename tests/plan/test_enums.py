@@ -1,7 +1,5 @@
 """The enums of a plan are checked by mypy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The functions of matrices on batches, as a GPU runs them, and the cohorts of buckets that fill the batches."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from difficult_factors import check_orthonormal, difficult_factors

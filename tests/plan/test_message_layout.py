@@ -1,7 +1,5 @@
 """The bytes of fields and blocks against values computed by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.plan.message_layout import Field, Layout, WireType, parts, position_bytes

@@ -1,7 +1,5 @@
 """The ranges that each rank owns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Selectors of parameters."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

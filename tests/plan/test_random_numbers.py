@@ -1,7 +1,5 @@
 """Shared random numbers: their frequencies, and their independence."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import accumulate, pairwise
 

@@ -1,7 +1,5 @@
 """Properties of routes that compiler/ir/verifier.py does not check."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.plan.routes import ROUTES, Message, Receive, Run, Send, gather_kernels, gather_phases

@@ -1,7 +1,5 @@
 """Scalar expressions against f64 arithmetic of numpy, and special values by hand."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """Shapes and element positions of sharded parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The formula of the bytes, by which a run picks the plan to try."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A run gets the statistical efficiency for its number of workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.predict import efficiency

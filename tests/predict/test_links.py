@@ -1,7 +1,5 @@
 """The cost of an uncompressed all-reduce."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.model.profile import estimated_profile

@@ -1,7 +1,5 @@
 """Parsing the description of a network, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.base.units import format_rate, format_seconds

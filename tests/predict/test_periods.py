@@ -1,7 +1,5 @@
 """`late_signs` gets the period that suits the link, and an efficiency that follows the period."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

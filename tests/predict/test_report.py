@@ -1,7 +1,5 @@
 """The report of a plan: text chart, SVG, trace file, reasons, and the page in a browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

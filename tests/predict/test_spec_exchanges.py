@@ -1,7 +1,5 @@
 """The bytes of statements against values computed by hand, and descriptions of exchanges."""
 
-from __future__ import annotations
-
 import pytest
 from verified_programs import to_program
 

@@ -1,7 +1,5 @@
 """A state belongs to a spec, and not to its comments, its layout or its build."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

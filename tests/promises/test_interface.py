@@ -1,7 +1,5 @@
 """interface.txt lists what a user's program may rely on. A line that goes or changes needs an upgrade step."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from argparse import ArgumentParser

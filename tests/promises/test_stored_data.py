@@ -1,7 +1,5 @@
 """The checkpoints and plans that each release has written still open. tests/support/stored_runs.py writes them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """An abort ends the wait for a partly written control message. Gloo alone would wait until the timeout."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

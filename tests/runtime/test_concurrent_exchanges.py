@@ -1,7 +1,5 @@
 """The exchanges of an iteration run at the same time, so they wait for the link's latency together."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """`cluster { connections = N }` spreads each long message over several connections. Results stay the same."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

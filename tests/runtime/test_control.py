@@ -1,7 +1,5 @@
 """Decisions of the CPU before an iteration: predicates, counters, delays, rounds, and the CPU scalars of a path."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

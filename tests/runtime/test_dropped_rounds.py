@@ -1,7 +1,5 @@
 """The buffers of an asynchronous round that was dropped. They must live as long as its messages, and no longer."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The way in which a GPU holds its buffers, tried on the CPU: it changes no bit, and leaves little memory in use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import fixed_gradients

@@ -1,8 +1,6 @@
 """The Operations and Engine of the runtime without a compiler: kernels and exchanges are written by hand, so the
 expected results are known exactly."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Over a long link each message takes a round trip, so their number must not grow with the number of tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """A kernel runs on as many threads as torch uses in the calling thread, and Gloo's threads don't preempt others."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The window is the rate of the link times the round trip. Neither the window nor buckets and pieces change a result."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The loss of worker r is sum(a_r * (w - b_r)^2) / 2, so the optimum of all is sum(a_r b_r) / sum(a_r).
 """
 
-from __future__ import annotations
-
 import pytest
 from pool import Pool
 from references.harness.team import SHAPES, problem, start

@@ -1,8 +1,6 @@
 """Every shipped spec trains a classifier of digits on real workers. Its accuracy exceeds a limit that no broken
 exchange reaches."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

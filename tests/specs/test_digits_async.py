@@ -4,8 +4,6 @@ The result of real workers depends on the duration of an iteration. test_async_r
 compute the same as simulated ones.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

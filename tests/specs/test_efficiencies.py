@@ -1,7 +1,5 @@
 """The published efficiencies belong to the current specs."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The delayed specs scale the steps of each worker, and keep the weight decay of DDP."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise

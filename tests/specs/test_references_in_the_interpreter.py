@@ -1,7 +1,5 @@
 """The interpreter, which defines the meaning of programs, against tests/specs/references/."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

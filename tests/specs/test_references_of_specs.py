@@ -4,8 +4,6 @@ References run in plain torch in float64 and share no code with relaxc. They are
 matrices and owners. Weights must agree to 1e-9 after each step.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from typing import Any
@@ -115,7 +113,6 @@ def test_no_reference_imports_relaxc() -> None:
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             roots = {name.split(".")[0] for name in names}
             assert roots <= {
-                "__future__",
                 "collections",
                 "dataclasses",
                 "functools",

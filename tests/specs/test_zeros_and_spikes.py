@@ -1,7 +1,5 @@
 """What the specs with matrices do with zeros in a gradient, with a spike, and with a layer that has no gradient."""
 
-from __future__ import annotations
-
 import loops
 import numpy as np
 import pytest
@@ -162,7 +160,7 @@ def without_gradients(rank: int, workers: int, spec: str) -> None:
         model(torch.randn(8, 32, generator=draw), names).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        stays = list(map(torch.equal, before, loops.weights(layers)))
+        stays = list(map(torch.equal, before, loops.weights(layers), strict=True))
         assert stays == [t >= 3] * 4 + [False] * 4, t
     model.detach()
     loops.same(*loops.everywhere(loops.weights(layers), workers))

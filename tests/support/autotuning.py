@@ -1,7 +1,5 @@
 """Loops and checks for the tests of autotuning on a `simulated_link`."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

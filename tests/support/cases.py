@@ -3,14 +3,11 @@
 sampling.py draws the sample of all cases that `make test-all` runs.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 VARIABLE = "RELAXC_ALL_TESTS"
 """Set by pytest's option --all, before test modules are imported."""
 
@@ -34,7 +31,7 @@ def _values(case: Any) -> tuple[Any, ...]:
     return case if isinstance(case, tuple) else (case,)
 
 
-def one_in(n: int, cases: Iterable[T]) -> list[T]:
+def one_in[T](n: int, cases: Iterable[T]) -> list[T]:
     """Every n-th case; all of them when all cases run.
 
     If values alternate in `cases` with a period that has a common factor with `n`, some of them are never chosen.
@@ -42,7 +39,7 @@ def one_in(n: int, cases: Iterable[T]) -> list[T]:
     return list(cases)[:: 1 if all_cases() else n]
 
 
-def some_of(cases: Iterable[T], *chosen: T) -> list[T]:
+def some_of[T](cases: Iterable[T], *chosen: T) -> list[T]:
     """Return the cases that are among `chosen`, or all cases when all cases run."""
     return [case for case in cases if all_cases() or case in chosen]
 

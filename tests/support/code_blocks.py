@@ -1,7 +1,5 @@
 """Reads the code blocks of a Markdown page. tests/docs/test_docs.py describes the comments before a block."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Lets DDP's constructor create its streams without a GPU, whatever the build of torch."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import partial
 from unittest.mock import patch

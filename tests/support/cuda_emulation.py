@@ -1,8 +1,6 @@
 """Compile generated CUDA kernels for the CPU under emulation.h, and call them. kernel_calls.py does the same for CPU
 kernels."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 from collections.abc import Sequence

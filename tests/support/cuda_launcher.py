@@ -1,7 +1,5 @@
 """Launch generated CUDA kernels one by one through the driver. kernel_inputs.run_emulated does the same under the emulation."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -148,7 +146,7 @@ class Launched:
         for grid, skew in hows:
             made, held = self(given, grid, skew)
             assert rough or made == message, (grid, skew)
-            assert all(map(near if rough else same, held, memory)), (grid, skew)
+            assert all(map(near if rough else same, held, memory, strict=True)), (grid, skew)
 
 
 def near(a: Array, b: Array) -> bool:

@@ -1,7 +1,5 @@
 """Liveness sockets for tests in which one process plays several workers."""
 
-from __future__ import annotations
-
 from relaxc.comm.failure_detector import LivenessSocket
 
 

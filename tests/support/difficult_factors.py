@@ -1,7 +1,5 @@
 """Factors on which a QR decomposition may break down, and the check of their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

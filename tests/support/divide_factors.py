@@ -1,7 +1,5 @@
 """Compares the gradients of a script under `--shards` with those that plain FSDP2 computes on the script's own mesh."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 
@@ -9,7 +7,6 @@ import pytest
 import torch
 from folders import FSDP_SCRIPTS
 from launches import launch
-from torch.distributed.device_mesh import DeviceMesh
 
 TOLERANCES = {"float32": 1e-5, "bfloat16": 0.03, "float16": 0.004}
 ALL_ROWS = ("0,1,2,4,6", ",".join(TOLERANCES))
@@ -26,13 +23,13 @@ def _has_one_replica(shards: str, mesh: str) -> bool:
 
 
 def _is_refused(shards: str, mesh: str, factor: int, dtype: str) -> bool:
-    if mesh == "experts" and (shards == "4" or not hasattr(DeviceMesh, "_unflatten")):
+    if mesh == "experts" and shards == "4":
         return True
     if _has_one_replica(shards, mesh):
         return False
     has_one_shard = shards == "1" or mesh == "experts"
-    divides_twice = has_one_shard and dtype == "float16" and "2.10" <= torch.__version__ < "2.16"
-    return factor > 0 if torch.__version__ < "2.8" else factor > 1 and divides_twice
+    divides_twice = has_one_shard and dtype == "float16" and torch.__version__ < "2.16"
+    return factor > 1 and divides_twice
 
 
 def check_gradients(device: str, shards: str, spec: str = "", rows: tuple[str, str] = ALL_ROWS) -> None:

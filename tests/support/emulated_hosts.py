@@ -3,8 +3,6 @@
 The probe uses none of relaxc's code, so a fault in that code fails the test instead of skipping it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Environments with other builds of torch. They are kept, so that a later run goes on where an earlier one stopped."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -13,7 +11,7 @@ from pathlib import Path
 from folders import ROOT
 
 FOLDER = Path(os.environ.get("ENVIRONMENTS", ROOT / "build" / "versions")).absolute()
-OLDEST, NEWEST = "torch==2.7.0", "torch==2.16.0"
+OLDEST, NEWEST = "torch==2.15.0", "torch==2.16.0"
 NEWEST_CLANG = "clangxx=22"
 
 
@@ -42,11 +40,6 @@ def with_pip(name: str, torch: str) -> Path:
     if not (FOLDER / name / "bin" / "python").exists():
         subprocess.run([sys.executable, "-m", "venv", FOLDER / name], check=True)
     return _install(FOLDER / name, torch)
-
-
-def with_conda(name: str, version: str) -> Path:
-    """Return the Python of an environment with this version of conda-forge's torch."""
-    return _install(_from_conda(name, "python=3.13", f"pytorch={version}=cpu_generic*", "pip"))
 
 
 def newest_toolchain(name: str) -> Environment:

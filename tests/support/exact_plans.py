@@ -1,7 +1,5 @@
 """Makes sure that a plan averages the gradients in the tests of other projects, which know nothing of relaxc."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

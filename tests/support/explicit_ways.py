@@ -1,7 +1,5 @@
 """Trains one model through the wrapper, and through each way of using `relaxc.Exchange`."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One spec of each family, and a training loop for them that runs with or without a real membership."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Trains a model whose first forward pass changes the roles, and differs between the ranks."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from unittest.mock import patch

@@ -1,8 +1,6 @@
 """Training with given gradients. They have the same bits on every device, so a difference in the result comes from
 relaxc."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """The root of the repository, and the folders of the training scripts that tests start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -1,7 +1,5 @@
 """Simulates a full disk: files can be created, but they take no byte."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator

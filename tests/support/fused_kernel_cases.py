@@ -1,7 +1,5 @@
 """Fused kernels of known algorithms, each with the expected result in numpy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -57,7 +57,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--max-faults", type=int, default=5, help="the number of faults that ends a stage")
     parser.add_argument("--shrink", type=float, default=120, help="the seconds for shrinking one failing case")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "fuzz", help="the folder for failing cases")
-    parser.add_argument("--cpu", action="store_true", help="train on the CPU also under tests/gpu/run.py")
     return parser.parse_args()
 
 
@@ -95,8 +94,7 @@ def has_fault(stage: stages.Stage, kind: str, case: Any) -> bool:
 def save_and_print(case: Case | Script, stage: str, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(str(case))
-    on_gpu_build = "fuzz-newest-torch" if stage == "scripts" else "fuzz-gpu"
-    target = on_gpu_build if "TEST_GPU" in os.environ else "fuzz"
+    target = "fuzz-gpu" if "TEST_GPU" in os.environ else "fuzz"
     print(f'{case}repeat it with: make {target} ARGS="--stage {stage} {os.path.relpath(path, ROOT)}"\n', flush=True)
 
 
@@ -111,7 +109,7 @@ def prepare_process() -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run the stages, and return the exit status."""
-    pool, device = Pool(), "cuda" if gpu.IS_MOCK and not options.cpu else "cpu"
+    pool, device = Pool(), "cuda" if gpu.IS_MOCK else "cpu"
     comparison = Comparison(device)
     by_name = {
         "text": lambda case: survives(case.spec),

@@ -1,7 +1,5 @@
 """What tests and benchmarks need on a GPU, or on the mock GPU (tests/gpu/README.md)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

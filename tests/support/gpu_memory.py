@@ -4,8 +4,6 @@ The model has no activations and the optimizer no states, so the peak shows all 
 relaxc's kernels are launched with their buffers and scratch, but not interpreted.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Iterator, Sequence

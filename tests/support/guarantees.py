@@ -3,8 +3,6 @@
 Each test there runs all specs of the library. `make test` runs only the default plans and the recommended specs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """A table of efficiencies with invented values, so that no test of a prediction depends on the measured values."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.predict import efficiency

@@ -1,8 +1,5 @@
 """Kernels of every kind: those of routes, of fused kernels, and of all shipped specs."""
 
-from __future__ import annotations
-
-import itertools
 from functools import cache
 
 import manual_codecs as codecs
@@ -31,8 +28,8 @@ MIX, MEAN = (gather_kernels(kind, "none")[1] for kind in ("mix", "mean"))
 BLOCKS = (1, 7, 96, 512, 4096)
 PLAIN = [
     *(codecs.cast(kind) for kind in ("f32", "f16", "bf16", "real")),
-    *itertools.starmap(codecs.minmax, zip(range(1, 9), (512, 1, 7, 96, 1000, 4096, 2048, 128), strict=True)),
-    *itertools.starmap(codecs.absmax, zip(range(2, 9), (7, 512, 4096, 33, 512, 96, 512), strict=True)),
+    *map(codecs.minmax, range(1, 9), (512, 1, 7, 96, 1000, 4096, 2048, 128), strict=True),
+    *map(codecs.absmax, range(2, 9), (7, 512, 4096, 33, 512, 96, 512), strict=True),
     *(codecs.minmax(8, block, True) for block in BLOCKS),
     codecs.onebit(7), codecs.onebit(2048), codecs.onebit(70000), codecs.qsgd(3), codecs.qsgd(6, 96), codecs.natural(),
     codecs.ternary(), codecs.signs(), codecs.everything(), codecs.everything(96), per_tensor(codecs.minmax(4)),

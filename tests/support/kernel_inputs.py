@@ -1,7 +1,5 @@
 """Random inputs for any kernel, and the same call of its CPU function and its emulated CUDA function."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Sizes that follow from how a CUDA kernel is launched, computed independently of the runtime's C++."""
 
-from __future__ import annotations
-
 from relaxc.plan.manifest import LaunchPlan
 
 

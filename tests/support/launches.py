@@ -1,7 +1,5 @@
 """Runs the cases of a script of sharded training on 2 hosts of 2 ranks, and reads their results."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Runs the unchanged scripts of Trainer, accelerate and Lightning in tests/support/scripts/ddp/libraries.py."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

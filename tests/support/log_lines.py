@@ -1,7 +1,5 @@
 """Collects the lines of the logger `relaxc`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

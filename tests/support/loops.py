@@ -3,8 +3,6 @@
 Data are a function of the rank and the iteration, so each worker can compute the results of all with plain torch.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import os

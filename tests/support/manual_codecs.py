@@ -1,7 +1,5 @@
 """Most codecs of specs/codecs/, built from the IR by hand, so that tests of kernels need no parser."""
 
-from __future__ import annotations
-
 from relaxc.compiler.ir.program import (
     Apply,
     Codec,

@@ -3,8 +3,6 @@
 The kernels encode values as plain f32, so the expected results are known exactly.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

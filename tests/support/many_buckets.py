@@ -1,7 +1,5 @@
 """A small model with a bucket for each parameter, for two hosts of two processes that use a side stream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

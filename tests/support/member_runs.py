@@ -1,18 +1,15 @@
 """A run with a real membership, whose workers are processes of tests/support/scripts/faults/interrupted.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from signal import SIGKILL
-from typing import Any, TypeVar
+from typing import Any
 
 import loops
 from families import FAMILIES
 from ports import free_port
 from worker_processes import NEVER, Worker, WorkerProcesses
 
-T = TypeVar("T")
 SPECS = {
     "exact": FAMILIES["exact"],
     "coded": loops.CODED,
@@ -96,7 +93,7 @@ class Run:
         yield
         self.limit(*workers)
 
-    def until(self, condition: Callable[[], T]) -> T:
+    def until[T](self, condition: Callable[[], T]) -> T:
         def in_order() -> bool:
             return all(w.status in (None, 0, -SIGKILL) or w in self._may_end for w in self.workers)
 

@@ -1,7 +1,5 @@
 """Find nvcc: on the PATH, or in NVIDIA's package, which `make set-up` installs."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

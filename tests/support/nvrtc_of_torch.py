@@ -1,7 +1,5 @@
 """Compiles a plan for a GPU as the background process of a run does: without torch, and with the NVRTC beside torch."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Operands by their printed names, for kernels and plans that tests write by hand."""
 
-from __future__ import annotations
-
 from relaxc.compiler.ir.paths import FusedStore
 from relaxc.compiler.ir.program import Expression
 from relaxc.plan.enums import OperandKind

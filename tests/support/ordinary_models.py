@@ -1,7 +1,5 @@
 """Ordinary models whose forward pass asks for the values of tensors. Each has an untied head that is registered first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Compares the optimized paths of a program with the interpreter, in numpy."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 The interpreter (relaxc/compiler/reference) evaluates control flow by its own code, so the tests compare the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The interpreter must give the same bits. Values that a pass must not rely on are
 stage `end_of_step`, and an exchange buffer can be used again only after its exchange has completed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

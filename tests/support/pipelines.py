@@ -1,7 +1,5 @@
 """A pipeline of 2 ranks in each of 2 replicas, for the scripts of random_scripts/. The ranks 0 and 1 are a replica."""
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 from random_scripts import prelude

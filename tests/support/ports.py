@@ -1,7 +1,5 @@
 """Free ports for a store that another process will open."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

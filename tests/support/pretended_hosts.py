@@ -1,7 +1,5 @@
 """Puts the workers of a pool on several hosts, with the variable that users have for this."""
 
-from __future__ import annotations
-
 import os
 from contextlib import AbstractContextManager
 from typing import Any

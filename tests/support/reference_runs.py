@@ -1,7 +1,5 @@
 """Run the references of tests/specs/references/ on simulated workers, with the random numbers and settings of relaxc."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from math import prod

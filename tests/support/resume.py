@@ -8,8 +8,6 @@ tests. This needs the rule that no test file imports another one.
 pytest's own `--stepwise` stops at the first failure, doesn't work with xdist, and saves nothing if it is killed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tiny models of well-known architectures, each with a batch and with the roles that its parameters have."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple

@@ -1,8 +1,6 @@
 """Run a schedule of messages with symbols in place of numbers, to check that each worker gets each contribution
 once."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A real membership of the workers of a pool, for tests in which the view changes and no worker is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Each function keeps the cases of `make test`, and at most MAX_EXTRA_CASES others
 `every_case` keeps all its cases.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

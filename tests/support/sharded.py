@@ -1,7 +1,5 @@
 """Training with sharded models: 2 replicas of 2 shards on 4 workers of a pool, with relaxc, and with PyTorch's HSDP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

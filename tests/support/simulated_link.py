@@ -4,8 +4,6 @@ The policy, the formula, the reports and the switches are the real ones. The bui
 the steps of all switches are the same in each run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

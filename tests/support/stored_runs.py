@@ -6,8 +6,6 @@ It uses only the documented interface, so each release can run it. The training 
 that all processors compute the same bits.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import lzma

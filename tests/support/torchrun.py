@@ -1,7 +1,5 @@
 """Starts scripts in new processes, or in forked workers with the environment variables of torchrun."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import runpy

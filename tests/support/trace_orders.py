@@ -1,7 +1,5 @@
 """Reads the order of modules from a trace, and lets traces fail."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from unittest.mock import patch

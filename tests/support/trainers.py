@@ -1,7 +1,5 @@
 """A tiny GPT-2 under the Trainer of transformers, with sequences of different lengths."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

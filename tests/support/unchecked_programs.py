@@ -1,7 +1,5 @@
 """Lowers a spec without the checks of its program, for tests of single passes."""
 
-from __future__ import annotations
-
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.lowering.expressions import Codecs
 from relaxc.compiler.lowering.lower import lower_uses

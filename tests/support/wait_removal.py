@@ -4,8 +4,6 @@ The runtime's waits are calls of functions whose names begin with stream_wait. T
 address of the call is on the stack, so nothing is compiled again. A function in Python is compiled without the line.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import importlib

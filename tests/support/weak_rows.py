@@ -1,7 +1,5 @@
 """Gradients with weak rows and columns, and a model that takes them as its input, for the tests of `equilibrate`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

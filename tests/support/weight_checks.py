@@ -1,7 +1,5 @@
 """A training run in which the checks that read all weights take turns, so that the cost of each can be counted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any

@@ -4,8 +4,6 @@ The workers are forked from the fork server of the pool, which has imported torc
 and a test waits for these events. A worker in turn can wait until the test tells it to go on.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import importlib
@@ -16,14 +14,13 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from folders import FAULTS_SCRIPTS
 from pool import FORK_SERVER
 from ports import free_port
 from waiting import HANG
 
-T = TypeVar("T")
 NEVER = 1000
 """A timeout in seconds that no test reaches. A wait that only this timeout would end fails its test."""
 
@@ -146,7 +143,7 @@ class WorkerProcesses:
         self._stores.append(serve(0))
         return self._stores[-1]
 
-    def until(self, condition: Callable[[], T], in_order: Callable[[], bool] = lambda: True) -> T:
+    def until[T](self, condition: Callable[[], T], in_order: Callable[[], bool] = lambda: True) -> T:
         """Return the first result of `condition` that is true. Fail as soon as `in_order()` is false."""
         end = time.monotonic() + HANG / 2  # before pytest's own limit, so that the failure describes the workers
         while True:

@@ -1,7 +1,5 @@
 """Runs the scripts of tests/support/scripts/deepspeed/ with DeepSpeed, on 2 hosts of 2 ranks."""
 
-from __future__ import annotations
-
 import os
 from contextlib import AbstractContextManager
 from functools import cache

@@ -1,7 +1,5 @@
 """Which delayed exchanges can be dropped without the workers' states becoming different."""
 
-from __future__ import annotations
-
 import pytest
 from loops import plan
 

@@ -1,7 +1,5 @@
 """The arithmetic of checksums and sketches, which join many tensors and cut them into parts."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

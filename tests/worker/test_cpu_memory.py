@@ -1,7 +1,5 @@
 """The check of CPU memory for a plan that is offloaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

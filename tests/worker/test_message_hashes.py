@@ -1,7 +1,5 @@
 """At attach, the workers compare their models and messages by hashes."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import loops

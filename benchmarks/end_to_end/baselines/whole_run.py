@@ -55,7 +55,7 @@ def check(task: Task) -> Row:
     return row | {"step": time_spec(spec, cluster, layers, 1)} | _train(task, cluster, relaxc.compile(spec))
 
 
-def _train(task: Task, cluster: Cluster, plan: "relaxc.Plan | None") -> Row:
+def _train(task: Task, cluster: Cluster, plan: relaxc.Plan | None) -> Row:
     """Train with a plan, or without any exchange. The seconds include the start of the plan."""
 
     def on_worker() -> Row:

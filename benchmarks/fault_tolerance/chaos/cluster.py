@@ -1,7 +1,5 @@
 """Emulated hosts with a store and workers. A member that has ended starts again, as it does under torchrun."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import json

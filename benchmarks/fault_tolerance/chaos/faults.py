@@ -3,8 +3,6 @@
 The member on host 0 is never ended on purpose, except by `kill_all`, so that its process shows leaks.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

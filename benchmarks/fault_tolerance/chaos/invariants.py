@@ -1,7 +1,5 @@
 """The conditions that the rows of a run must meet in spite of all faults. Each function yields its violations."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections import defaultdict

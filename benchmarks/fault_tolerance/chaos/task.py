@@ -1,7 +1,5 @@
 """The model, the data and the plans of the chaos benchmark."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """One run with faults."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict

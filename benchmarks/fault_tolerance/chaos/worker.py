@@ -1,7 +1,5 @@
 """A worker of the chaos benchmark: an ordinary loop that logs each iteration, and injects faults when it is told to."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

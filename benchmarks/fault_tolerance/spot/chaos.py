@@ -151,7 +151,7 @@ def main() -> None:
     for seed in arguments.seeds:
         try:
             Results(arguments.results).measure(partial(run_seed, folder, seed), seed=seed)
-        except (AssertionError, TimeoutError):
+        except AssertionError, TimeoutError:
             traceback.print_exc()
             failed.append(seed)
     if failed:

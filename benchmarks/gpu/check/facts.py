@@ -21,7 +21,7 @@ def output_of(*command: str) -> str:
     """Return the output of a command, or an empty string if the command is missing or fails."""
     try:
         return COLOR.sub("", subprocess.run(command, capture_output=True, text=True, check=True).stdout).rstrip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

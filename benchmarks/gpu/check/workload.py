@@ -30,7 +30,7 @@ class Workload:
     options: tuple[str, ...] = ("--steps=1000", "--batch=4", "--length=256")
     """Further options of examples/fine_tune.py."""
 
-    def for_mock_gpu(self) -> "Workload":
+    def for_mock_gpu(self) -> Workload:
         """Return a workload that is small enough for the mock GPU."""
         options = ("--steps=20", "--length=8", "--learning-rate=0.003")
         return replace(self, characters=20_000, network=self.network and "1Mbps", model=TINY, options=options)

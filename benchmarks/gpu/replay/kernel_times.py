@@ -17,7 +17,7 @@ class Operand(NamedTuple):
     shape: list[int]
 
     @staticmethod
-    def parse(text: str) -> "Operand":
+    def parse(text: str) -> Operand:
         size, shape = text[1:].split(":")
         return Operand(text[0] == "m", int(size), [int(each) for each in shape.split("x") if each])
 

@@ -55,7 +55,7 @@ def _stop_at_target(model: nn.Module, recording: Recording) -> None:
 
 
 def _train(
-    run: Run, model: nn.Module, optimizer: torch.optim.Optimizer, plan: "relaxc.Plan | None", recording: Recording
+    run: Run, model: nn.Module, optimizer: torch.optim.Optimizer, plan: relaxc.Plan | None, recording: Recording
 ) -> dict[str, float]:
     """Train on this worker, and return means over the workers.
 

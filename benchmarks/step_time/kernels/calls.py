@@ -1,7 +1,5 @@
 """Calls generated kernels as the runtime does."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass, field

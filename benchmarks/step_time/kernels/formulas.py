@@ -3,8 +3,6 @@
 The encoding functions return the fields of an encoded message, and the decoding functions take them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Wraps private autograd APIs: the current backward pass and its final callbacks. Also has weakly referencing hooks."""
 
-from __future__ import annotations
-
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence

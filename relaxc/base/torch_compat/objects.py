@@ -1,8 +1,6 @@
 """Reads the private attributes of modules, optimizers and GradScalers."""
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,16 +1,13 @@
-"""Checks the torch version against the tested versions, and finds the compiler settings with which torch was built."""
-
-from __future__ import annotations
+"""Checks the torch version against the tested versions."""
 
 import os
 import re
-from types import ModuleType
 
 from relaxc.base.log import warn_once
 from relaxc.errors import BuildError
 
-OLDEST_TORCH = (2, 7)
-"""Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
+OLDEST_TORCH = (2, 15)
+"""The first version with a build for Python 3.15."""
 NEWEST_TORCH = (2, 16)
 
 
@@ -34,10 +31,3 @@ def warn_if_torch_is_untested(version: str) -> None:
             f"relaxc was tested with torch {newest} and older versions, but not with {version}. "
             "Compare the first losses with the losses of a run without relaxc"
         )
-
-
-def pybind_defines(torch: ModuleType) -> list[str]:
-    """Return the macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if the macros match."""
-    names = ("_PYBIND11_COMPILER_TYPE", "_PYBIND11_STDLIB", "_PYBIND11_BUILD_ABI")
-    values = {name[1:]: getattr(torch._C, name, None) for name in names}  # noqa: SLF001 - as cpp_extension does
-    return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]

@@ -1,7 +1,5 @@
 """Checks that the shapes of matrices fit. Two sides are equal if they are written alike, so no model is needed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from relaxc.compiler.analysis.summary import TypedBody, async_statements, span_of

@@ -15,8 +15,6 @@ gradients and states of the optimizer, `+error.N` is the compression error of en
 alone counts as another input. Anything else that is not linear raises NonlinearBody.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum

@@ -4,8 +4,6 @@ If a file uses one of its algorithms, its other algorithms count as alternatives
 codecs. An unused definition with a name from the library always gets one, since the library's may run in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from relaxc.compiler.spec import library

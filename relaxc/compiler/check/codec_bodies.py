@@ -3,8 +3,6 @@
 relaxc/compiler/lowering/codecs.py has the checks that depend on the arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Expands `relax gradients { compress = lowrank(4) }`, which is short for `relax with powersgd { r = 4 }`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from relaxc.compiler.spec.builtins import LOWRANK

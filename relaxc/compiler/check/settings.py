@@ -1,7 +1,5 @@
 """Applies `--set NAME=VALUE` to a spec: to its `param` of this name, or else to each statement with such a clause."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ A mix of compressed weights would keep the compression error for ever. There are
   (Moniqua, SwarmSGD). Each message stands alone, so this works with each topology and each delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -5,10 +5,7 @@ The code for a whole block has the block's length compiled in. The same code wit
 shorter block of a segment, and kernels whose block is a whole segment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from types import MappingProxyType
 
 from relaxc.compiler.codegen.kernel_ir import BLOCKWISE, BlockKernel, Costs, Loop, Section, Store, Value, choose_scratch
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, sections, template
@@ -132,7 +129,7 @@ class _KernelView(KernelView):
     `top` and of `fitted` go through scratch, and are packed, unpacked or converted for the whole block. So are operands
     of f16."""
 
-    line_scales = MappingProxyType({"row_scale": "row_scale", "column_scale": "column_scales[i - part]"})
+    line_scales = frozendict({"row_scale": "row_scale", "column_scale": "column_scales[i - part]"})
     near = "near[i]"
     converts_f16_arrays = True
 

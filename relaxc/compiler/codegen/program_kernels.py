@@ -1,7 +1,5 @@
 """Fused kernels of programs as kernels of the IR in kernel_ir.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

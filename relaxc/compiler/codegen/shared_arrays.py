@@ -5,8 +5,6 @@ elements in each loop, and reads them before it writes. So a loop may reuse the 
 last time. Barriers separate all other accesses to scratch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The templates in codegen/*.j2 contain the text of the kernels. They get `KernelV
 supply the names and expressions. Each target extends both classes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

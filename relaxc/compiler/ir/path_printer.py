@@ -1,7 +1,5 @@
 """Prints the paths of a body for `relaxc explain --ir`. docs/reference/ir.md describes the notation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

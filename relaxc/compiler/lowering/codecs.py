@@ -4,8 +4,6 @@ check/codec_bodies.py has already checked the definition. This module reports th
 It also checks that the receiver reads only fields, constants, and lets that depend only on fields and constants.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

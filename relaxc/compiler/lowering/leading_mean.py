@@ -10,8 +10,6 @@ So all other ways to write the mean are rewritten:
     step
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeGuard

@@ -4,8 +4,6 @@ The field is lowered to a `uint` with the index of a level, and to comparisons a
 kernels need no operation of their own. The expressions are balanced trees, since 256 levels would be too deep a chain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -6,18 +6,15 @@ weights, which are sums over many steps. A heavy-tailed sample stands for gradie
 result, because samples and rounding are fixed.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache, lru_cache
 from math import exp, isfinite
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from numpy.typing import NDArray
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.plan.random_numbers import message_key, parameter_keys, permutation
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
 
 ELEMENTS = 8192
 MAX_FITTED_BLOCKS = 16
@@ -82,7 +79,7 @@ def heavy_tailed_sample() -> NDArray[Any]:
     import numpy as np
 
     factors = [exp(LOG_DEVIATION * float(value)) for value in _normal_sample(SEED + 1)]
-    return _normal_sample(SEED) * np.array(factors, np.float32)
+    return np.asarray(_normal_sample(SEED) * np.array(factors, np.float32))
 
 
 def _kept_fraction(codec: Codec, value: NDArray[Any]) -> float:

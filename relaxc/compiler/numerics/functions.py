@@ -16,8 +16,6 @@ Where IEEE 754 and numpy leave a choice, these rules decide:
   and +0 rather than -0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -8,8 +8,6 @@ of the initial values then treat like a state. `state q = 2 * orthonormal(random
     q = 2 * saved.1
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.inference import Types, type_of

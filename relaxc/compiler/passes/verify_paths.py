@@ -1,7 +1,5 @@
 """Checks the invariants of the paths that build_paths.py has made."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, FusedKernel, PathBody, Paths, expressions

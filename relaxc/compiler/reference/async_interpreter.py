@@ -15,8 +15,6 @@ With `async(max = n)`, a real worker blocks after n iterations until its peers h
 interpreter's workers are all in the same iteration, so an exchange that a peer hasn't started stays in flight longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol

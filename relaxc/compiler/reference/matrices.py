@@ -1,7 +1,5 @@
 """Computes a function of matrices for all workers of the interpreter. plan/matrix_functions.py has the functions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

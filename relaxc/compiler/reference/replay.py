@@ -7,8 +7,6 @@ Workers can run at different speeds if all exchanges of the program are asynchro
 use one Interpreter with `arrivals`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

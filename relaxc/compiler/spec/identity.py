@@ -1,7 +1,5 @@
 """Describes which spec a plan comes from. Checkpoints hold these descriptions, so their form must never change."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

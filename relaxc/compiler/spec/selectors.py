@@ -5,8 +5,6 @@ comparison of a size, such as Name("ndim"), with a Number; `==` or `!=` of Name(
 field is always on the left.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from relaxc.compiler.spec.builtins import DTYPES, FIELDS, ROLES

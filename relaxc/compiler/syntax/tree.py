@@ -3,8 +3,6 @@
 Spans are ignored when nodes are compared, so that parse(format(file)) == file.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from relaxc.compiler.syntax.diagnostics import Source, Span

@@ -1,7 +1,5 @@
 """Splits the arguments of `relaxc.DistributedDataParallel` between DDP and `attach`, and finds unsupported ones."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Passes the environment variables of `relaxc run` to the workers that the `deepspeed` launcher starts remotely."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Implements `relaxc.comm_hook`: passes DDP's gradient buckets to an `Exchange`."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Names the tensors of an `Exchange`, and validates the tensors that a script passes to each `all_reduce`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Distinguishes a backward pass through a whole FSDP2 model from a pass through only a part of the model."""
 
-from __future__ import annotations
-
 import weakref
 from abc import ABC, abstractmethod
 from typing import Any

@@ -4,8 +4,6 @@ Such tensors come from `distribute_tensor` with the flat mesh, or from files tha
 `--shards`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

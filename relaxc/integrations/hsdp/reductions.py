@@ -3,19 +3,14 @@
 FSDP chooses its reduction by the size of the mesh, so `--shards` can lead it onto a faulty path that the script avoids:
 
     torch           case                                fault
-    2.7             a divide factor                     FSDP also divides by the replicas
-    up to 2.9       an average over one shard           NCCL doesn't write the last elements
-    2.10 to 2.15    sums, a factor and one shard        FSDP divides twice
+    2.15            sums, a factor and one shard        FSDP divides twice
     any             a factor without sums               Gloo raises an error, and NCCL may give zeros for bf16
 """
-
-from __future__ import annotations
 
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from relaxc.base.torch_compat.callbacks import wrap_method
@@ -34,14 +29,7 @@ def mend_reductions(model: nn.Module) -> None:
 def _choose_reduction(group: Any) -> None:
     """Raises ModelError (RX0490) if this version of torch has no reduction that gives the right result."""
     has_one_shard = getattr(group.mesh_info, "shard_mesh_size", 1) == 1
-    if torch.__version__ < "2.8":
-        if isinstance(group.reduce_scatter_reduce_op, dist.ReduceOp.RedOpType | None):
-            group.reduce_scatter_reduce_op = dist.ReduceOp.SUM if has_one_shard else None
-        else:
-            raise ModelError("RX0490", "with --shards, torch 2.7 applies the divide factor wrongly", "upgrade torch")
-    elif has_one_shard and torch.__version__ < "2.10":
-        group.force_sum_reduction_for_comms = True
-    elif (factor := group.gradient_divide_factor) is not None:
+    if (factor := group.gradient_divide_factor) is not None:
         group.force_sum_reduction_for_comms = not has_one_shard
         first = group.fsdp_params[0]
         dtype = first.mp_policy.reduce_dtype or first.mp_policy.param_dtype or first.sharded_param.dtype

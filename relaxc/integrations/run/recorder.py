@@ -7,8 +7,6 @@ exchanged in its last pass before its optimizer's update. ZeRO's replicas exchan
 An *update* is one call of `optimizer.step()`. With several optimizers, a *step* of the script has several updates.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -18,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, wraps
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -34,9 +32,7 @@ from relaxc.model.profile import estimated_profile, with_shards
 from relaxc.model.training_objects import parameters_of
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.predict.script_profile import STEPS, TIMED_STEPS, ScriptProfile
-
-if TYPE_CHECKING:
-    from relaxc.integrations.run.models import TrainedModels
+lazy from relaxc.integrations.run.models import TrainedModels
 
 RECENT_UPDATES = 16
 """An optimizer counts as paused if it has made none of the last RECENT_UPDATES updates. No step waits for it."""

@@ -1,7 +1,5 @@
 """Detects unsupported libraries, whose communication `relaxc run` can't patch, and says what the user can change."""
 
-from __future__ import annotations
-
 import traceback
 import weakref
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Adds the run's identity to each checkpoint of a Trainer, and finds the last complete checkpoint."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

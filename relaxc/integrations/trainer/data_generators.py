@@ -4,8 +4,6 @@ A sampler or a dataset may shuffle with the generator of Python, NumPy or torch.
 the states of these generators differ, since the hosts join at different times and compute different micro-batches.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wraps the private parts of Trainer, which no other file may use, and rejects a transformers that lacks one."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence

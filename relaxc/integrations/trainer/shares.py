@@ -1,7 +1,5 @@
 """Splits the micro-batches of a step among the hosts, so that a faster host takes more of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf, isfinite
 from statistics import mean

@@ -1,7 +1,5 @@
 """Traces a model with torch.export, which needs neither the values of the weights nor memory for the activations."""
 
-from __future__ import annotations
-
 import io
 import logging
 from contextlib import ExitStack, redirect_stderr

@@ -4,8 +4,6 @@ The output layer of a language model usually shares the root unit with the embed
 but FSDP2 delivers it last. In the first bucket, it would hold back all other buckets until the end of the pass.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from torch import nn
 

@@ -8,8 +8,6 @@ All parameters of a bucket have the same body, dtype and group. A group is any k
 apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The executor allocates and releases the temporaries by this analysis, and memory_use.py counts their bytes by it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

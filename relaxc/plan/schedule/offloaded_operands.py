@@ -3,8 +3,6 @@
 The runtime (worker/exchange/offload.py), the check of CPU memory and the predictions use these lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from relaxc.plan.enums import OperandKind, OperationKind, Stage

@@ -4,8 +4,6 @@
 the buckets of programs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ In each *hop*, a worker passes all that it has heard to its peers. On a ring of 
 and all workers have all reports after 4 hops. A plan without a topology sends to all workers, and needs one hop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_

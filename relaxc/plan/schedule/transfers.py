@@ -12,8 +12,6 @@ time has its transient messages on the device (runtime/engine/piece_memory.cpp).
 decoded by the training thread, and have memory from the start of their exchange until its result is applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum

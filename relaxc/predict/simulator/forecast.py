@@ -4,8 +4,6 @@ The simulator runs one worker, with the buckets, pieces and messages that `attac
 to run in lockstep, without stragglers, so the other workers send their messages when this worker sends its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 An exchange thread processes pieces in the same order as runtime/engine/exchange_queue.cpp.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math
@@ -58,7 +56,7 @@ class SimulatedEvent:
 
 
 Need = Compute | SimulatedEvent
-Thread = Generator[Need, None, None]
+Thread = Generator[Need]
 
 
 @dataclass(eq=False, slots=True)

@@ -1,7 +1,5 @@
 """Estimates the run time of matrix functions from their FLOP counts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Finds the periods of a program, and the iteration from which a prediction simulates it."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The predicted timeline of an iteration: the intervals in which each resource (a *lane*) is busy."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

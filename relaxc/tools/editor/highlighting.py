@@ -4,8 +4,6 @@ The semantic tokens of the language server, the Pygments lexer and the TextMate 
 need no parser, so they also work on unfinished text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from enum import StrEnum

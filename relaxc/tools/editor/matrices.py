@@ -1,7 +1,5 @@
 """Gives hovers and completions the meaning of each matrix operation, and the shape of a name in an algorithm."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

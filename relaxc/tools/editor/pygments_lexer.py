@@ -1,7 +1,5 @@
 """The Pygments lexer for specs. An entry point in pyproject.toml registers it under the name `relax`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

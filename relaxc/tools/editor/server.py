@@ -1,7 +1,5 @@
 """The language server. It translates between the Language Server Protocol and the other modules of this folder."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The task `quadratic`: each worker has its own quadratic loss, so the result of a training is known exactly."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """The model of one simulated worker. It turns the interpreter's weights into gradients, and into a loss."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

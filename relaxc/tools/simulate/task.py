@@ -1,7 +1,5 @@
 """The task of a simulation: a model with its batches and its optimizer."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -108,7 +106,7 @@ def user_code(what: str, help: str) -> Iterator[None]:
     """Turn an exception of the block into ModelError (RX0451), which names `what` and the user's line."""
     try:
         yield
-    except (RelaxError, UsageError):
+    except RelaxError, UsageError:
         raise
     except MemoryError as error:
         raise ModelError("RX0451", f"{what} failed: {describe(error)}", "simulate fewer workers") from error

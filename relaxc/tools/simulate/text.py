@@ -1,7 +1,5 @@
 """The task `text`: a small transformer predicts the next character of Python's standard library."""
 
-from __future__ import annotations
-
 import sysconfig
 from collections.abc import Iterator
 from functools import cache

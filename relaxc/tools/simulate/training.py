@@ -1,7 +1,5 @@
 """Records the loss curve of a simulated training."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A barrier through the store that leaves out lost workers. Asynchronous plans use it before their collective calls."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Any

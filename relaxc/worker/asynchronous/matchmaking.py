@@ -24,8 +24,6 @@ sample rarely has the other one. So each further poll first tries the rank in th
 waiting workers take turns to write.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

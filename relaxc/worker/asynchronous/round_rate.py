@@ -4,8 +4,6 @@ A round that is due while the previous round is still in flight is skipped. A fe
 weights of the workers drift apart.
 """
 
-from __future__ import annotations
-
 from relaxc.base.log import warn_once
 
 FIRST_WINDOW, LONGEST_WINDOW = 16, 256

@@ -5,8 +5,6 @@ sketches estimates the distance between the weights (Charikar et al., 2002). The
 replica_checks.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

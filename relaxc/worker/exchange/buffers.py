@@ -10,8 +10,6 @@ parameters. Such a tensor covers its whole storage, and only the storage is resi
 that are bound to it, stay valid. runtime/kernels/on_demand.h is the C++ counterpart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

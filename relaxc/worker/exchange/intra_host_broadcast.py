@@ -5,8 +5,6 @@ launch order on all processes, but a result may arrive at any time. So the train
 Until then only the leader has the result, so a follower's checkpoint lacks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

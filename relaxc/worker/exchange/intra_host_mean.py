@@ -10,8 +10,6 @@ This order doesn't depend on timing, so all processes launch their messages in t
 two buckets have memory at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

@@ -6,8 +6,6 @@ The kernels of a route encode, add and decode messages. The exchange thread runs
 result that stays encoded, the training thread runs the kernels that decode it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Allocates the message buffers of one transfer, and builds the pieces that the C++ runtime pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 

@@ -10,8 +10,6 @@ far before it all-gathers the bucket. Each process has elements in the tail, so 
 without the confirmations of all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

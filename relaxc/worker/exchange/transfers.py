@@ -1,7 +1,5 @@
 """Binds transfers to memory. Message buffers and the C++ runtime's jobs are created lazily, and then cached."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field

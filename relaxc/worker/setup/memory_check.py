@@ -1,7 +1,5 @@
 """Checks for enough free device memory, or CPU memory with offloading, before the plan's buffers are allocated."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ The sender and the receiver of a message compute the same hash. The sender adds 
 subtracts it. So the balances of all workers add up to 0 if each worker expects exactly what its peers send.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import product

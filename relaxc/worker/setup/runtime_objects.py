@@ -1,7 +1,5 @@
 """Constructs the objects that run a plan: engines, buckets with their memory, lockstep groups and exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

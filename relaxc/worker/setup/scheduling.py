@@ -3,8 +3,6 @@
 The buckets follow the trace of the model, so all workers must have the same trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any

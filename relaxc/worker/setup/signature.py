@@ -1,7 +1,5 @@
 """Hashes and compares *signatures*: the values that must match on all workers, such as the plan and the shapes."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest

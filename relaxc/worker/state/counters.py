@@ -1,7 +1,5 @@
 """Saves and restores the CPU scalars and counters of lockstep groups, which are the `control/` keys of a `State`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from relaxc.plan.enums import Stage

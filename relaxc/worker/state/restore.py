@@ -1,7 +1,5 @@
 """Writes a `State` into the buffers of a plan, or resets them. Only `BaseWorker` calls these functions."""
 
-from __future__ import annotations
-
 import torch
 
 from relaxc.model.parameters import copy_into_weights

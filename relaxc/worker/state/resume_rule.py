@@ -7,8 +7,6 @@ different steps, or not all have loaded     raises RX0606; elastic members go on
 a checkpoint after an elastic attach        raises RX0606, unless it resumes
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The residuals belong to the scaled gradients, so they are valid only together with their scales.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import prod
 from typing import Any

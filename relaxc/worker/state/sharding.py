@@ -1,7 +1,5 @@
 """Converts between the flat local tensors of a `State` and the DTensors of a sharded model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -11,14 +11,12 @@ T is the index of a transfer in its program, or `grad` for the gradient exchange
     owner/T            the compression error of the means that the worker encodes, for the elements that it owns
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -36,8 +34,6 @@ from relaxc.worker.exchange.kernel_calls import BoundBucket
 RESIDUAL_KINDS = frozenset({"residual", "owner"})
 KINDS = RESIDUAL_KINDS | {"state", "saved", "buffer", "codec"}
 KEY = re.compile(r"(.*?)(?:/rank(\d+))?(?:/shard(\d+)\.(\d+))?")
-
-T = TypeVar("T", bound=Hashable)
 
 
 class Key(NamedTuple):
@@ -196,6 +192,6 @@ def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> list[
     return values + states
 
 
-def majority(values: Sequence[T]) -> T:
+def majority[T: Hashable](values: Sequence[T]) -> T:
     """Return the most frequent value. A tie goes to the value that comes first."""
     return Counter(values).most_common(1)[0][0]

@@ -1,7 +1,5 @@
 """Rule 3 of a named spec: a new optimizer restarts the plan from the average of the weights."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from itertools import product

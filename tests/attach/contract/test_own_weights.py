@@ -1,7 +1,5 @@
 """Rule 1 of a named spec: each worker has its own weights and gradients, which must not end its loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Loops that use a pass under `no_grad()` in their step train under `late_updates` as well as other loops do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Rule 4 of a named spec: a spec that changes gradients needs one step after each pass outside of `no_sync()`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

@@ -1,7 +1,5 @@
 """Several backward passes for each step: no_sync() accumulates gradients, which are then exchanged once."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import loops

@@ -1,7 +1,5 @@
 """With a default plan, the weak slices of a parameter get their gradients, whatever its shape. A property test."""
 
-from __future__ import annotations
-
 import random
 from itertools import product
 from math import prod

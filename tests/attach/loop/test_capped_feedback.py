@@ -1,7 +1,5 @@
 """With the default plans, the compression error of a large gradient doesn't outweigh the gradients after it."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Changes of the weights by the script are kept or refused, and never undone in silence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

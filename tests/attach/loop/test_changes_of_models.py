@@ -1,7 +1,5 @@
 """Changes to models and optimizers before and after attach either work as without relaxc or are reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
@@ -242,7 +240,7 @@ def nested(rank: int, _workers: int) -> list[torch.Tensor]:
 
 def test_an_optimizer_may_step_other_optimizers(pool: Pool) -> None:
     first, second = pool.run(nested, 2)
-    assert all(map(torch.equal, first, second))
+    assert all(map(torch.equal, first, second, strict=True))
 
 
 def own_scheduler(rank: int, _workers: int) -> str:

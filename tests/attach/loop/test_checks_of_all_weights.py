@@ -1,7 +1,5 @@
 """The checks that read all weights serve many tensors with each operator, and still find a single bad element."""
 
-from __future__ import annotations
-
 import math
 from itertools import product
 from typing import Any

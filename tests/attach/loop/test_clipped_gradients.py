@@ -1,7 +1,5 @@
 """Plans in which only some gradients are equal on all workers, and loops that change all of them together."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

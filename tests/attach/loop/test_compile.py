@@ -1,7 +1,5 @@
 """torch.compile before and after attach. Compiled autograd cannot run the hooks, and is refused."""
 
-from __future__ import annotations
-
 import warnings
 
 import loops

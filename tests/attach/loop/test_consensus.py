@@ -1,7 +1,5 @@
 """consensus() replaces all weights by their average, and restores the weights of each worker afterwards."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """detach() at any point of a loop."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Gradients that are exchanged and then dropped, as a GAN's loop does with the discriminator's gradients."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import families

@@ -1,7 +1,5 @@
 """When backward() returns, `.grad` is the result of the exchange, so that clipping and custom code work as with DDP."""
 
-from __future__ import annotations
-
 import copy
 
 import loops

@@ -1,7 +1,5 @@
 """A GradScaler with bf16 or f32 raises its scale until something overflows. No codec may clip instead."""
 
-from __future__ import annotations
-
 import loops
 import numpy as np
 import pytest

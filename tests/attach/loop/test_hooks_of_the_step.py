@@ -1,7 +1,5 @@
 """The plan's part of a step runs before the script's own hooks of the step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

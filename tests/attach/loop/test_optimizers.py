@@ -1,7 +1,5 @@
 """Schedulers, parameter groups and step counters of the optimizers work as without a plan."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

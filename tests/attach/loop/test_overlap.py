@@ -1,7 +1,5 @@
 """The exchanges of programs start while the backward pass runs, and compute the same bits as when they start later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

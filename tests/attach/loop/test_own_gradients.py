@@ -1,7 +1,5 @@
 """`.grad` belongs to the user, as with DistributedDataParallel: the plan writes results into it, and keeps no part."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Programs in a training loop: bodies without a step, accumulation, skipped steps, dropped models."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """With the default plans, a few large columns of a gradient don't round the other columns to 0."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

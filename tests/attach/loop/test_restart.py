@@ -1,7 +1,5 @@
 """A plan of each family can restart from its own state between any two steps."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

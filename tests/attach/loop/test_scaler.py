@@ -1,7 +1,5 @@
 """GradScaler: all workers skip the same steps, the scale recovers, and the states of the plan follow the scale."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The kernels apply the scales of `equilibrate`. So they cost no operator, and f16 gradients can have them."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import loops

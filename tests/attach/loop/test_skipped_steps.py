@@ -1,7 +1,5 @@
 """All workers skip a step for the NaN of one worker. A worker that skips alone takes part in the step's exchanges."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from unittest.mock import Mock, patch
@@ -157,7 +155,7 @@ def compare(rank: int, _workers: int, spec: str, zero_grad: str) -> None:
     skipped = train(rank, spec, zero_grad, skips=True)
     assert all(weight.isfinite().all() for weight in skipped)
     if zero_grad != "before backward" and spec != FAMILIES["asynchronous"]:  # else results arrive at other moments
-        assert all(map(torch.equal, skipped, train(rank, spec, zero_grad, skips=False)))
+        assert all(map(torch.equal, skipped, train(rank, spec, zero_grad, skips=False), strict=True))
 
 
 @pytest.mark.parametrize("zero_grad", ["to None", "in place", "before backward"])

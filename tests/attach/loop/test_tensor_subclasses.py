@@ -1,7 +1,5 @@
 """Quantized weights and optimizer states of torchao, whose values are not in their own memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

@@ -1,7 +1,5 @@
 """Weights that are sent from their own memory. Peers get the values from before the step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

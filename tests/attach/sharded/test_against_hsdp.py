@@ -1,7 +1,5 @@
 """Models that `fully_shard` has sharded: without a codec a plan gives the same bits as PyTorch's HSDP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Saving and resuming with a sharded model."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Plans with codecs on a sharded model. If each shard has whole codec blocks, it gets the bits of an unsharded model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Further features of an attached plan, such as join(), on sharded models."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import sharded

@@ -1,7 +1,5 @@
 """A GPT-2 of transformers with random weights, whose blocks are compiled and sharded."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 import loops

@@ -1,7 +1,5 @@
 """Habits of scripts for FSDP: blocks of several layers as units, and accumulation by FSDP's own flag."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from typing import Any

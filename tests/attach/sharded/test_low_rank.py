@@ -1,7 +1,5 @@
 """Under `low_rank`, each shard of a matrix has a norm of its own."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Groups, meshes and specs with which a sharded model would train wrongly are refused. All ranks have equal shapes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The warnings about kernels that give a whole tensor to one thread block, and the codecs that they advise."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Exchanged numbers and push-sum: types, errors and paths."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

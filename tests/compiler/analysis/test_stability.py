@@ -1,7 +1,5 @@
 """Bounds on eigenvalues, compared with closed forms and with simulated workers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from cases import one_in, pairs

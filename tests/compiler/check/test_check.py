@@ -1,7 +1,5 @@
 """Checked specs with all defaults. tests/compiler/diagnostics/ has specs with errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.compiler.check.check import check

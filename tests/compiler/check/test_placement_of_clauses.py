@@ -1,7 +1,5 @@
 """Bare clauses stand for a statement, and a clause in the wrong statement gets an offer of a right statement."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The algorithm and the arguments of each `relax` statement."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.compiler.check.check import check

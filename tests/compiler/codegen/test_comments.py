@@ -1,7 +1,5 @@
 """The comment of each generated kernel has the statements that the kernel computes."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

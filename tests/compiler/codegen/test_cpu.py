@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import jinja2
 import manual_codecs as codecs
 import pytest

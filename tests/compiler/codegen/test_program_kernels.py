@@ -1,7 +1,5 @@
 """Generating fused kernels. Their results are tested in tests/kernels/test_fused_kernels.py."""
 
-from __future__ import annotations
-
 import manual_codecs as codecs
 import pytest
 from fused_kernel_cases import CASES, G, W, body, modulo, transfer

@@ -1,7 +1,5 @@
 """Sizes and constants at the limits of C++ types."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -4,8 +4,6 @@ line.
 The `.txt` file of a spec has the expected text; `pytest tests/compiler/diagnostics --update-golden` writes it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import cache

@@ -1,7 +1,5 @@
 """No message names a variable that the user hasn't written."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import product

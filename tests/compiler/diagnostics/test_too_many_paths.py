@@ -1,7 +1,5 @@
 """Errors of later compiler passes have the same format as errors of the check."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.compiler import pipeline

@@ -4,8 +4,6 @@ The kernels and schedules of the other specs have no further constructs, and oth
 `--update-golden` rewrites the files, so that a change shows in the diff.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The paths of a body, native gradient exchanges, and the results of paths compared with the interpreter."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

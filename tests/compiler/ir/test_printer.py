@@ -1,7 +1,5 @@
 """Programs as text: printed expressions parse to the same expressions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The verifier reports each kind of broken program."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

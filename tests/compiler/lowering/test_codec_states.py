@@ -1,7 +1,5 @@
 """States of codecs: messages can depend on them, and received messages update them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Specs that mean the same are lowered to the same program."""
 
-from __future__ import annotations
-
 import pytest
 from verified_programs import to_program
 

@@ -1,7 +1,5 @@
 """Statements are lowered to the expected programs."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Fields with a table of levels, against a search of the levels in numpy."""
 
-from __future__ import annotations
-
 from statistics import NormalDist
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Arithmetic of algorithms: CPU scalars, rounding, IEEE division, norms and finite states."""
 
-from __future__ import annotations
-
 import manual_codecs as codecs
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """Codecs in numpy, compared with closed forms and with messages that are written by hand."""
 
-from __future__ import annotations
-
 import struct
 
 import manual_codecs as codecs

@@ -1,7 +1,5 @@
 """The measured contraction of codecs, compared with closed forms, and `gamma = auto`."""
 
-from __future__ import annotations
-
 from math import pi
 
 import numpy as np

@@ -3,8 +3,6 @@
 A block that fails is decoded with the sender's value as the decode reference.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,8 +1,6 @@
 """A function of the language is in every table that needs it, and its kernels compute what
 compiler/numerics/functions.py says."""
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 from typing import Any

@@ -1,7 +1,5 @@
 """What quadratic and two_means keep of gradients, and fp8 and mxfp4 against other implementations of their formats."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import numpy as np

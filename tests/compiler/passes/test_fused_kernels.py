@@ -1,7 +1,5 @@
 """The fused kernels of a path, and the values that are passed from one to the next."""
 
-from __future__ import annotations
-
 from operands import operands, store_to
 from unchecked_programs import lower
 

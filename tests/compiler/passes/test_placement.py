@@ -1,7 +1,5 @@
 """When exchanges start and are awaited, and the reasons that the plan gives."""
 
-from __future__ import annotations
-
 import pytest
 from unchecked_programs import lower
 

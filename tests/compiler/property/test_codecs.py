@@ -1,7 +1,5 @@
 """Codecs of the library on random blocks: error bounds, scaling, and the length of messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import manual_codecs as codecs

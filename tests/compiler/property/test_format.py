@@ -1,7 +1,5 @@
 """Formatting keeps the meaning and all comments, and formatting again changes nothing, for random trees and texts."""
 
-from __future__ import annotations
-
 import pytest
 from cases import examples
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """The paths of programs with matrices give the interpreter's bits."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from matrix_specs import MATRIX_SPECS

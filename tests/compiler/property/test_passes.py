@@ -1,7 +1,5 @@
 """Random programs give the same results before and after each pass."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Random algorithms are refused with a diagnostic, or they are well formed and keep the promises of their types."""
 
-from __future__ import annotations
-
 import numpy as np
 from cases import examples
 from fuzzing.algorithms import AlgorithmWriter

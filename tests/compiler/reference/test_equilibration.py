@@ -1,7 +1,5 @@
 """The meaning of `equilibrate`: weak rows keep their precision, and a change of a scale magnifies no residual."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,8 +1,6 @@
 """Whole programs against direct numpy implementations of the published algorithms, and the rules of evaluation one by
 one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

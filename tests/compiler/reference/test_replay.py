@@ -1,7 +1,5 @@
 """Asynchronous workers in the interpreter: comparisons with independent simulations, and replays of records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Values of expressions in the body of an algorithm, with the arguments of a use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

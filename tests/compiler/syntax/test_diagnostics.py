@@ -1,7 +1,5 @@
 """The text and JSON of diagnostics."""
 
-from __future__ import annotations
-
 import json
 
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Severity, Source, Span, render_json, render_text

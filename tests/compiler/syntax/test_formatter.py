@@ -1,7 +1,5 @@
 """The formatter, by example. A property test checks that it never changes the syntax tree."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

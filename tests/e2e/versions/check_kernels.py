@@ -1,7 +1,5 @@
 """`make test-versions`: kernels write the same bytes with clang, with Colab's g++ 11, and on aarch64 under qemu."""
 
-from __future__ import annotations
-
 import ctypes
 import io
 import struct

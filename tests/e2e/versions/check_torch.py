@@ -1,6 +1,4 @@
-"""`make test-versions`: builds the runtime and trains with other builds of torch, other Pythons and other compilers."""
-
-from __future__ import annotations
+"""`make test-versions`: builds the runtime and trains with the oldest supported torch, and with other compilers."""
 
 import json
 import os
@@ -12,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from environments import FOLDER, OLDEST, Environment, newest_toolchain, program, with_conda, with_pip
+from environments import FOLDER, OLDEST, Environment, newest_toolchain, program, with_pip
 from folders import ROOT
 from nvrtc_of_torch import check_compiling_without_torch
 from ports import free_port
@@ -22,8 +20,7 @@ pytestmark = pytest.mark.timeout(3600)  # the first run downloads several gigaby
 ENVIRONMENTS = {
     "oldest": lambda: Environment(with_pip("oldest", OLDEST), "g++"),
     "newest": lambda: newest_toolchain("newest"),
-    "conda": lambda: Environment(with_conda("conda", "2.9.1"), "g++"),
-    "clang": lambda: Environment(with_conda("clang", "2.8.0"), Path(program("clang++")).name),
+    "clang": lambda: Environment(Path(sys.executable), Path(program("clang++")).name),
 }
 Python = tuple[str | Path, dict[str, str]]
 """An interpreter and the variables of its process."""
@@ -48,8 +45,7 @@ def built(name: str) -> Python:
 def trained(*names: str) -> dict[str, str]:
     """Run worker.py with one rank in each environment, and return the digests, which all ranks must agree on."""
     rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(names))}
-    arguments = [Path(__file__).with_name("worker.py")]
-    arguments += [] if "oldest" in names else [str(free_port())]  # it has no memberships
+    arguments = [Path(__file__).with_name("worker.py"), str(free_port())]
     with ExitStack() as stack:
         workers = []
         for rank, (python, variables) in enumerate([built(name) for name in names]):
@@ -99,38 +95,16 @@ def test_a_build_for_cuda_has_what_the_gpu_path_needs(name: str, tmp_path: Path)
 
 @pytest.mark.parametrize("name", ["oldest", "newest"])
 def test_the_nvrtc_of_a_build_for_cuda_compiles_in_a_process_without_torch(name: str, tmp_path: Path) -> None:
-    """The builds of conda-forge are for the CPU, and bring no NVRTC."""
     environment = ENVIRONMENTS[name]()
     check_compiling_without_torch(environment.python, environment.variables(), tmp_path)
 
 
-def run_on_mock_gpu(version: str, file: str, selection: str) -> None:
-    """Run the tests of a file in tests/gpu with this version of torch."""
-    folder, variables = (
-        FOLDER / f"gpu-{version}",
-        {**os.environ, "GPU_TORCH": f"torch=={version}.0", "TEST_GPU": "mock"},
-    )
+@pytest.mark.parametrize(
+    ("file", "selection"), [("test_divide_factors.py", "each_gradient"), ("test_own_process.py", "freed")]
+)
+def test_the_workarounds_for_the_oldest_torch_hold_on_the_mock_gpu(file: str, selection: str) -> None:
+    folder, variables = FOLDER / "gpu-oldest", {**os.environ, "GPU_TORCH": OLDEST, "TEST_GPU": "mock"}
     variables.pop("CUDA_VISIBLE_DEVICES", None)  # tests/conftest.py has hidden the GPUs.
-    if version == "2.7":  # cuobjdump can't read the kernels of its NCCL.
-        variables["TEST_NCCL"] = "mock"
     run((sys.executable, variables), ROOT / "tests/gpu/environment.py", folder)
     tests = ["-m", "pytest", ROOT / "tests/gpu" / file, "-k", selection]
     run((folder / "bin/python", variables), ROOT / "tests/gpu/run.py", *tests)
-
-
-def test_offloaded_shards_train_with_a_torch_whose_hooks_dont_wait_for_their_copies() -> None:
-    run_on_mock_gpu("2.11", "test_fully_shard.py", "offloaded")
-
-
-@pytest.mark.parametrize("version", ["2.7", "2.8", "2.11"])
-def test_shards_keep_the_gradients_with_each_way_in_which_fsdp_has_reduced(version: str) -> None:
-    run_on_mock_gpu(version, "test_divide_factors.py", "each_gradient")
-
-
-def test_a_freed_model_leaves_no_context_with_a_torch_whose_events_select_a_gpu() -> None:
-    run_on_mock_gpu("2.8", "test_own_process.py", "freed")
-
-
-def test_the_oldest_torch_refuses_a_membership() -> None:
-    with pytest.raises(AssertionError, match="RX0669"):
-        run(built("oldest"), "-c", "import relaxc; relaxc.membership('127.0.0.1:1')")

@@ -4,8 +4,6 @@ Gradients and steps are exact in every build of torch, so the digests depend on 
 variables of torchrun, and an optional argument is a free port for the store of an elastic run.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import hashlib
 import json
@@ -143,12 +141,7 @@ def main() -> None:
     results["wrapper"] = with_the_wrapper()
     results["GradScaler"] = with_spec(FAMILIES["local steps"], torch.amp.GradScaler("cpu"))
     results["sample"] = with_spec("allreduce", sample=(torch.zeros(40, 50),))
-    versions = [None, None]
-    dist.all_gather_object(versions, str(torch.__version__))
-    if versions[0] == versions[1]:  # torch's own init_device_mesh hangs between 2.7 and 2.13
-        results["two replicas"], two_shards = with_shards(2), with_shards(1)
-        if torch.__version__ >= "2.9":  # Over Gloo, the FSDP of older versions sums the gradients of its ranks.
-            results["two shards"] = two_shards
+    results["two replicas"], results["two shards"] = with_shards(2), with_shards(1)
     # The bits of these depend on timing, or on torch's own arithmetic. They only have to converge.
     with_spec("swarm")
     with_spec("relax gradients { compress = lowrank(2) }")
@@ -156,8 +149,7 @@ def main() -> None:
     dist.barrier()
     dist.destroy_process_group()
     print(json.dumps(results), flush=True)
-    if sys.argv[1:]:
-        with_a_membership(int(sys.argv[1]))
+    with_a_membership(int(sys.argv[1]))
 
 
 if __name__ == "__main__":

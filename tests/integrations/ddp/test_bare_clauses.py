@@ -1,7 +1,5 @@
 """Files with bare clauses train on real workers: one line for each kind of mix."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import loops

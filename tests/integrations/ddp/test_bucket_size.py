@@ -1,7 +1,5 @@
 """DDP's buckets are small enough that they don't delay the messages of a plan."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """`wrapper.forward(x)` does what `wrapper(x)` does, and no backward pass bypasses the plan in silence."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The wrapper traces the first batch, and the buckets follow the FX graph. torch.compile overlaps as under DDP."""
 
-from __future__ import annotations
-
 import copy
 import os
 from concurrent.futures import ThreadPoolExecutor

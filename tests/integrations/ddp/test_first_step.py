@@ -1,7 +1,5 @@
 """What a script may do under a named spec before its first step, and without an optimizer. DDP is the reference."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

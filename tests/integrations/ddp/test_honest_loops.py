@@ -1,7 +1,5 @@
 """Loops that are right under DDP get no error and no false warning from the wrapper."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

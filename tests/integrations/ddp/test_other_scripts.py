@@ -1,7 +1,5 @@
 """Scripts that train with DDP, and have unusual models, make new scalers or optimizers, or join with an optimizer."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """relaxc asks no more of a model's methods than DDP does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

@@ -4,8 +4,6 @@ A loop is a list of events, which is drawn from a seed and obeys the contract of
 the seed and the events.
 """
 
-from __future__ import annotations
-
 import io
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The start of a run whose workers were restarted, or were started by different commands."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import patch
 

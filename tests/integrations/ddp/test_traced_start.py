@@ -1,7 +1,5 @@
 """A run takes its trace from the script's own first pass, and connects again only if the buckets change."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """A second DDP around a model, as Trainer, accelerate and Lightning add it, would send all gradients uncompressed."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """`relaxc.comm_hook` beside other hooks, and with a wrong state. test_ddp_arguments.py has the arguments of DDP."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable

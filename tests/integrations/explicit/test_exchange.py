@@ -1,7 +1,5 @@
 """`relaxc.Exchange` has the bits of the wrapper, takes tensors in each form, and refuses each misuse before it sends."""
 
-from __future__ import annotations
-
 import copy
 import os
 import pickle

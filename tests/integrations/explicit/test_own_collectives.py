@@ -1,7 +1,5 @@
 """Scripts with their own collectives, and Lightning's hook, reach their plain loss with a tenth of the bytes."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`--shards` leaves the gradients of FSDP2 as they are, whatever the mesh, the divide factor and the dtype."""
 
-from __future__ import annotations
-
 import pytest
 from divide_factors import check_gradients
 

@@ -1,7 +1,5 @@
 """When the replicas of --shards are compared. test_run_sharded.py tests what a comparison does."""
 
-from __future__ import annotations
-
 from relaxc.integrations.hsdp.equal_replicas import is_compared
 
 

@@ -1,7 +1,5 @@
 """`relaxc run` trains scripts that were written for FSDP2, without a change. PyTorch's own HSDP is the reference."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

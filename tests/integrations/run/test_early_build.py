@@ -1,7 +1,5 @@
 """Under `relaxc run`, the runtime's build starts when the script imports torch, if the run is likely to need it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Unchanged scripts train, save and resume under `relaxc run`, with the checkpoints of their own library."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

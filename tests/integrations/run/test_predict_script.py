@@ -1,7 +1,5 @@
 """`relaxc predict` measures an unchanged script on one machine, ends it, and predicts several machines."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`relaxc run` trains scripts that were written for DistributedDataParallel, without a change."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -146,7 +144,7 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
             # The votes of attach count in so few steps. Both processes send them, and 2 of their 3 peers are remote.
             exchanged = found["host_bytes"] - found["control_bytes"] * 2 * 2 / 3
             assert 0.95 * leader["bytes_alone"] < exchanged < 1.05 * leader["bytes_alone"]
-    assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"]))
+    assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"], strict=True))
 
 
 @pytest.mark.slow

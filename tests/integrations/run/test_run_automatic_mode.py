@@ -1,7 +1,5 @@
 """`relaxc run` autotunes a plan for the link that it finds. The links are so slow that the outcome is certain."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import shlex

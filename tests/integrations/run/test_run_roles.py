@@ -1,7 +1,5 @@
 """One spec with roles selects the same parameters under DDP, FSDP2 and ZeRO, with and without a trace."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

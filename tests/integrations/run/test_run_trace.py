@@ -1,7 +1,5 @@
 """Under `relaxc run`, the trace of an ordinary script succeeds, and finds an output layer that is registered first."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Under `relaxc run` a script is torch's own until a plan pays, can go back, and ends with a summary."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,6 +1,4 @@
-"""The tests of this folder compare scripts with plain torch. `make test-newest-torch` runs them on the newest torch."""
-
-from __future__ import annotations
+"""The tests of this folder compare scripts with plain torch."""
 
 from collections.abc import Iterator
 

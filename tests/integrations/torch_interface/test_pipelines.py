@@ -1,7 +1,5 @@
 """A named spec trains a pipeline with replicas. Automatic mode leaves it to torch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

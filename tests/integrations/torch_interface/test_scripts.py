@@ -1,7 +1,5 @@
 """Scripts that once trained wrongly or crashed, and a few random ones, train as they do with plain torch."""
 
-from __future__ import annotations
-
 import re
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The table of tests/support/random_scripts/interface.py has each name of the installed torch, and its rows are true."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

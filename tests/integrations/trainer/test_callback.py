@@ -3,8 +3,6 @@
 A host fails by an exception here. benchmarks/fault_tolerance/trainer/ kills and freezes processes.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

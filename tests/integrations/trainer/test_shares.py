@@ -1,7 +1,5 @@
 """A faster host takes more micro-batches."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

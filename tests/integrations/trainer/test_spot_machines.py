@@ -3,8 +3,6 @@
 tests/support/scripts/faults/spot.py has the scenarios and their checks.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A plan's kernels on a device: which are chosen, how they are laid out, and the errors that need no GPU."""
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import suppress
 from pathlib import Path

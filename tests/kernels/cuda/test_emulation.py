@@ -1,7 +1,5 @@
 """The emulation of CUDA computes correct results, shows races, and reports undefined behaviour and deadlocks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -139,4 +137,4 @@ def test_every_barrier_of_a_kernel_is_needed(codec: Any, route: int, barriers: i
 
 
 def _equal(a: Any, b: Any) -> bool:
-    return a[0] == b[0] and all(map(same, a[1], b[1]))
+    return a[0] == b[0] and all(map(same, a[1], b[1], strict=True))

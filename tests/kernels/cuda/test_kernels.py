@@ -1,8 +1,6 @@
 """Emulated CUDA kernels against the kernels for CPUs. Messages and memory have the same bytes for any grid, order of
 threads and alignment."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any
@@ -52,7 +50,7 @@ def test_both_targets_give_the_same_bytes(number: int, both: tuple[dict[str, Any
     for how in WAYS[number % len(WAYS)]:
         made, held = run_emulated(of_it, given, how)
         assert made == message, how
-        assert all(map(same, held, memory)), how
+        assert all(map(same, held, memory, strict=True)), how
 
 
 STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfig(5, SHUFFLED, 3, 11))
@@ -70,7 +68,7 @@ def test_codecs_at_every_length_with_every_special_number(
     given = drawn(kernel, of_it.launch, number, every(kernel))
     message, memory = run_on_cpu(functions[kernel.symbol], given)
     made, held = run_emulated(of_it, given, STARTS[number % len(STARTS)])
-    assert made == message and all(map(same, held, memory))
+    assert made == message and all(map(same, held, memory, strict=True))
 
 
 def codec_of(written: str) -> Codec:
@@ -102,7 +100,7 @@ def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any]
         message, memory = run_on_cpu(functions[kernel.symbol], given)
         made, held = run_emulated(cuda[kernel.symbol], given, STARTS[2])
         assert made == message
-        assert all(map(same, held, memory))
+        assert all(map(same, held, memory, strict=True))
 
 
 # --- numbers beyond 32 bits

@@ -1,7 +1,5 @@
 """nvcc compiles generated kernels without spills, local memory or contraction."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,8 +1,6 @@
 """NVRTC compiles generated kernels of every kind without a GPU, each spec for one of the default architectures: no
 spills, no local memory, no contraction, and IEEE division and square root."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """No damaged message makes a kernel leave its arrays, or causes undefined behaviour. ASan and UBSan watch the calls."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`relaxc compile --model --sample` and `relaxc.compile(model=, sample=)`: the plan's trace, the output and errors."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

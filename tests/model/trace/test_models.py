@@ -1,7 +1,5 @@
 """Traces of typical models: the order in which weights are read and gradients are ready."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The roles of parameters, from the FX graph and from the classes of the modules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

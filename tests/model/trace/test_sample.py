@@ -1,7 +1,5 @@
 """Parsing and tracing of samples."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The orders that the FX graph of a model gives, and what an extra pass restores."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Traces of Hugging Face models, created from a config without a download."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Buckets and pieces of the gradient exchange, and the agreement of all workers on messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import manual_plans as by_hand

@@ -4,8 +4,6 @@ All workers have the same pieces and phases. The messages that are sent in a pha
 same order between two workers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """With a plan that only compresses gradients, each process of a host exchanges its own host slice."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

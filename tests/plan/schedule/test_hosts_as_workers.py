@@ -1,7 +1,5 @@
 """The messages of processes whose host is one worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

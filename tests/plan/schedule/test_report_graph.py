@@ -1,7 +1,5 @@
 """Reports travel along the topology of the plan."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.plan.schedule.report_graph import report_graph

@@ -1,7 +1,5 @@
 """Schedules of program exchanges: messages, calls of fused kernels, and bytes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Directed edges from a file: errors with their lines, mixing weights, connectivity and spectral gap."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

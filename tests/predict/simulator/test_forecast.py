@@ -1,7 +1,5 @@
 """Predicted iterations against closed forms."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """The predicted cost of a function of matrices counts the operations that the function runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

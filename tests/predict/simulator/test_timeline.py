@@ -1,7 +1,5 @@
 """Timelines: busy times, clipping and merging."""
 
-from __future__ import annotations
-
 from relaxc.predict.simulator.timeline import Activity, busy, clip_spans, limiting_lane, merge_spans
 
 

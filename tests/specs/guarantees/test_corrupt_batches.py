@@ -1,7 +1,5 @@
 """One corrupt batch that the loop skips or clips costs about as many steps as with DDP."""
 
-from __future__ import annotations
-
 import math
 from functools import cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A spec names the guarantees that it lacks, and `relaxc explain` shows them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

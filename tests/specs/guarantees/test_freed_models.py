@@ -1,7 +1,5 @@
 """A worker may free its model after its last step, while a slower worker is still in this step."""
 
-from __future__ import annotations
-
 import gc
 import time
 

@@ -1,7 +1,5 @@
 """A GradScaler doesn't change the result, and it sees each overflow."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A loaded checkpoint continues the run or restarts the plan, even with another memory format, dtype or trace."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The size of the weight updates follows the learning rate through warm restarts and plateaus, as with DDP."""
 
-from __future__ import annotations
-
 import math
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The weights decay as with DDP, or a warning or an error says why not."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 import pytest

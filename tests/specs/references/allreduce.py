@@ -1,7 +1,5 @@
 """Data-parallel SGD: every worker steps with the mean gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, average, step_with

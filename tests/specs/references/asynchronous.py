@@ -1,8 +1,6 @@
 """Asynchronous algorithms from their update equations, in plain numpy. They are given the order of iterations, and the
 round and peers of each exchange. Shares no code with relaxc."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Bagua's MinMaxUInt8, with each worker's chunk of the bucket as a block. Contributions and their mean are encoded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,8 +1,6 @@
 """ByteGrad (Gan et al. 2021): gradients and their mean are encoded with 8-bit min-max, without error feedback. Blocks
 have 512 elements here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import minmax

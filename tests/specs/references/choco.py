@@ -1,8 +1,6 @@
 """CHOCO-SGD (Koloskova et al. 2019, algorithm 2), with a replica of each neighbour: r_j += C(x_j - r_j);
 x_i += gamma sum_j W_ij (r_j - r_i)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import scaled_signs

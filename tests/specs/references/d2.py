@@ -1,8 +1,6 @@
 """D2 (Tang et al. 2018, algorithm 1): x_1 = W (x_0 - lr g_0), then x_{t+1} = W (2 x_t - x_{t-1} - lr g_t + lr g_{t-1}),
 each lr g the step that SGD took."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place

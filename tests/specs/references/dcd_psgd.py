@@ -1,8 +1,6 @@
 """DCD-PSGD (Tang et al. 2018, algorithm 1), with a replica of each neighbour: y = sum_j W_ij r_j + update; q = C(y -
 x); x += q; r_j += q_j."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import qsgd

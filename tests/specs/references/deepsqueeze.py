@@ -1,7 +1,5 @@
 """DeepSqueeze (Tang et al. 2019): v = x - lr g + e; e = v - C(v); x = x - lr g + gamma sum_j (W_ij - I_ij) C(v_j)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import minmax

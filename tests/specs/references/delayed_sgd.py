@@ -1,7 +1,5 @@
 """The mean gradient of an iteration is applied `late` iterations later (Agarwal and Duchi 2011)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, average, step_with

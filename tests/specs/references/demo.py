@@ -1,8 +1,6 @@
 """DeMo (Peng et al. 2024): e = decay e + lr g; q the largest cosine coefficients of each block of side x side elements;
 e = e - inverse(q); w = w - lr (sign(inverse(sum of q)) + weight decay w). Vectors go in full, with the optimiser."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,8 +1,6 @@
 """DES-LOC (Iacob et al. 2025) with Adam: weights, u and v are averaged every K, 3 K and 6 K steps, each before it is
 used: u = b1 u + (1 - b1) g; v = b2 v + (1 - b2) g^2; x = x - lr u / (sqrt(v) + eps)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, average, place

@@ -1,8 +1,6 @@
 """Deep gradient compression (Lin et al. 2018, algorithm 4), clipping per parameter: u = m u + g, v = v + u, the largest
 of v are sent; where sent, u = v = 0. Vectors go in full, with the optimiser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -3,8 +3,6 @@
 With `ramp` above 0 its momentum rises with the rounds, as in `relax updates`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -2,8 +2,6 @@
 columns: B = M + G; P = orthogonalised(B Q); R = B' P; M = B - (1 - mu) P R'; Q = R with columns of length 1;
 X = (1 - lr decay) X - lr sqrt(m / n) P Q'. The rank is a quarter of the shorter side. Vectors take steps of SGD."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil, sqrt
 

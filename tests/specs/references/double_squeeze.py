@@ -1,7 +1,5 @@
 """DoubleSqueeze (Tang et al. 2019), with signs times mean magnitudes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import Code, scaled_signs

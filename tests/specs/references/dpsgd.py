@@ -1,7 +1,5 @@
 """D-PSGD (Lian et al. 2017, algorithm 1): x_i = sum_j W_ij x_j - lr g_i, with g_i computed before the mix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place

@@ -1,7 +1,5 @@
 """Adapt then combine: x_i = sum_j W_ij (x_j - lr g_j)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place, step_alone

@@ -1,8 +1,6 @@
 """Eager DiLoCo (Kale et al. 2025): the outer gradient of a worker is the mean of its own change in this round and the
 other workers' changes in the previous round. The outer optimizer is torch's own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

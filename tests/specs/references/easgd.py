@@ -4,8 +4,6 @@ Once in each `period`, x_i -= alpha (x_i - c) and c += alpha sum (x_i - c). Both
 from the start of the iteration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team

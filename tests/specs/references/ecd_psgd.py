@@ -1,8 +1,6 @@
 """ECD-PSGD (Tang et al. 2018, algorithm 2), with an estimate e_j of each neighbour and t from 1:
 x' = sum_j W_ij e_j + update; e_j = (1 - 2/t) e_j + (2/t) C((1 - t/2) x_j + (t/2) x'_j)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import qsgd

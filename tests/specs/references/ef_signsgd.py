@@ -1,7 +1,5 @@
 """EF-signSGD (Karimireddy et al. 2019, algorithm 2), with an exact mean of the workers' decoded messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import scaled_signs

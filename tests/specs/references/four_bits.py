@@ -1,7 +1,5 @@
 """Matrices use 4 bits, and other parameters 8 bits. Contributions and mean have capped error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Gradients and their mean are rounded to float16, which has 11 significant bits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import cast

@@ -1,7 +1,5 @@
 """Gradients and their mean are rounded to floats of 8 bits (E4M3), each with capped error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import double_squeeze

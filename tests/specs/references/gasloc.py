@@ -1,8 +1,6 @@
 """GASLoC (Cagnasso et al. 2026): a_t = x_t + eta (x after H steps - x_t); x_{t+1} = a_t - alpha L a_t + gamma (a_t -
 a_{t-1}), where L = I - W is the Laplacian of this round's graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place, step_alone

@@ -1,7 +1,5 @@
 """GossipGraD (Daily et al. 2018): each worker steps with the mean of its own gradient and a peer's gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed

@@ -1,7 +1,5 @@
 """Gradient tracking (DIGing, Nedic et al. 2017, adapt then combine): y = W y + g - g_before; x = W (x - lr y)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place

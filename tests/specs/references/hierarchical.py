@@ -3,8 +3,6 @@
 Each host's gradient is encoded with error feedback. The mean over the hosts is encoded again before it is sent back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import minmax

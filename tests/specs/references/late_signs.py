@@ -1,7 +1,5 @@
 """The rule of late_updates with a period of 4, and with signs that are scaled to the mean magnitude of a block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import late_updates

@@ -4,8 +4,6 @@ replace it by the mean of all such sums one iteration later (after Zhu et al. 20
 SGD's steps get no factor, and their mean is not weighted. tests/specs/test_late_specs.py tests both for Adam.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -3,8 +3,6 @@
 tests/specs/test_late_specs.py tests the rescaling of Adam's steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import late_updates

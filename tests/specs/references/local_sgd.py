@@ -1,7 +1,5 @@
 """Local SGD (McMahan et al. 2017; Stich 2019): weights are averaged after every `period` steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, average, place, step_alone

@@ -1,8 +1,6 @@
 """LOSCAR-SGD (Maziane et al. 2026): workers average random coordinates y of their weights x. The result is applied to
 these coordinates `late` steps later, as x += mean(y) - y."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.kept import only

@@ -5,8 +5,6 @@ workers apply P R', and the next Q is R with columns of length 1. Other tensors 
 If |g_i| has fallen by a factor f above 2, e_i is first multiplied by (2 / f)^2. A row of Q stays where R has only
 zeros. This problem has no row or column without a gradient; test_zeros_and_spikes.py has these."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from math import ceil

@@ -1,7 +1,5 @@
 """signSGD with majority vote (Bernstein et al. 2018, algorithm 3): sign(sum of signs)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import signs

@@ -4,8 +4,6 @@ x^_j = x_i + ((q_j s - x_i + B / 2) mod B - B / 2); x_i += sum_j W_ij (x^_j - x^
 Where a block of 512 elements would come out wrong, its sender's values take the place of x_i: x^_j is right then,
 too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

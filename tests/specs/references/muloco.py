@@ -1,8 +1,6 @@
 """MuLoCo (Therien et al. 2025), with the test's SGD in place of Muon: e = beta e + anchor - x; q = Q(e); e = e - q.
 The outer optimizer is SGD with Nesterov's momentum, and its gradient is mean(q)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

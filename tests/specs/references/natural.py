@@ -1,7 +1,5 @@
 """Natural compression (Horvath et al. 2019) of every contribution and of the mean."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import natural

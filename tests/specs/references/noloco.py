@@ -1,8 +1,6 @@
 """NoLoCo (Kolehmainen et al. 2025): in pairs, m = beta m + a mean(x - phi) + a (mean(phi) - phi_i); phi += m; x =
 phi."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, place, step_alone

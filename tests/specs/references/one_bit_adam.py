@@ -1,7 +1,5 @@
 """1-bit Adam (Tang et al. 2021, algorithm 1): v frozen after the warm-up, the first moment through DoubleSqueeze."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import scaled_signs

@@ -1,7 +1,5 @@
 """Ying et al. 2021: adapt then combine. A worker averages with the peer at distance 1, 2, 4, ... in turn."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,8 +1,6 @@
 """Overlap SGP (Assran et al. 2019, algorithm 2): the value and mass that are sent in iteration k are added in iteration
 k + late. A worker's own part is not delayed."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

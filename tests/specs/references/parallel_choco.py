@@ -2,8 +2,6 @@
 neighbour: x_i+ = x_i - lr g_i + gamma sum_j W_ij (r_j - r_i), where r_j += C(x_j - r_j) was sent while g_i was
 computed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import scaled_signs

@@ -1,7 +1,5 @@
 """Post-local SGD (Lin et al. 2020): mean gradients for `start` iterations, then local SGD."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import allreduce, local_sgd

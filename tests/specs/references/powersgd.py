@@ -4,8 +4,6 @@ ended: P = mean(M Q), orthogonalised column by column; Q = mean(M' P); everyone 
 Orthogonalised by Gram and Schmidt, as in the authors' code. Vectors are averaged in full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

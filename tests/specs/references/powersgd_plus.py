@@ -2,8 +2,6 @@
 singular vectors of mean(D_i), and otherwise P = orthogonalised(mean(D_i Q)). Then Q_i = D_i' P, Q = mean(Q_i) and
 e_i = D_i - P Q_i'. All workers apply P Q'. Vectors are averaged in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,8 +1,6 @@
 """QAdam (Bagua): torch's Adam during the warm-up. Then v is frozen, its bias correction continues, and m is averaged,
 with contributions and their mean encoded in 8 bits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

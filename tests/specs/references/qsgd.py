@@ -1,7 +1,5 @@
 """QSGD (Alistarh et al. 2017) with 4 bits, the mean rounded at random once more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import qsgd

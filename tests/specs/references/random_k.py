@@ -1,8 +1,6 @@
 """Random-k with error feedback (Stich et al. 2018): one element of each block, the same on all workers; vectors in
 full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import allreduce

@@ -1,8 +1,6 @@
 """SGP (Assran et al. 2019, algorithm 1): a step on z = x / w added to x, then x and w pushed by the column-stochastic
 P."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team

@@ -1,7 +1,5 @@
 """Bagua's shift_one: D-PSGD with one peer. In step s of n workers, r < n / 2 pairs with (s + r) mod (n / 2) + n / 2."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

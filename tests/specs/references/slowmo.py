@@ -1,7 +1,5 @@
 """SlowMo (Wang et al. 2020, algorithm 1) on local SGD: u = beta u + (x_0 - mean x_tau) / lr; x_0 = x_0 - alpha lr u."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, average, place, step_alone

@@ -1,8 +1,6 @@
 """SparseLoCo (Sarfi et al. 2025): e = beta e + anchor - x; q = Q(the k largest of each 4096 elements of e); e = e - q;
 anchor = anchor - alpha mean(q); x = anchor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

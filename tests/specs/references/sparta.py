@@ -1,7 +1,5 @@
 """SPARTA (Beton et al. 2025): each worker takes a local step, then a random subset of the weights is averaged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.kept import only

@@ -1,8 +1,6 @@
 """SPARTA (Beton et al. 2025) in each step, and DiLoCo (Douillard et al. 2023) on top. The outer optimizer is torch's
 own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -5,8 +5,6 @@ The anchor takes a step of torch's SGD, and the weights move part of the way to 
 with its own offset. Contributions and their mean are encoded in 4 bits, each with error feedback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,8 +1,6 @@
 """SwarmSGD (Nadiradze et al. 2021, algorithm 1), blocking: when a random number of local steps is over, pairs
 average."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.team import Given, Team, mixed, place, step_alone

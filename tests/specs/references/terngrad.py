@@ -1,7 +1,5 @@
 """TernGrad (Wen et al. 2017) with clipping, the mean made ternary once more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import ternary

@@ -1,8 +1,6 @@
 """Top-k with error feedback (Aji and Heafield 2017; Stich et al. 2018): the largest elements of each matrix, vectors in
 full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references import allreduce

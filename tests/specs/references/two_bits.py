@@ -3,8 +3,6 @@
 The problem has no embedding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -4,8 +4,6 @@ u sums a worker's steps since t', the last exchange. In T_u: u is averaged in on
 learning rates, x = x(t') - mean(u) / sqrt(v + eps). The k-th of T_v is followed by the next after 2^floor(k / kappa).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from references.harness.codes import scaled_signs

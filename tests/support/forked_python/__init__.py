@@ -12,8 +12,6 @@ of process trees, of imports or of a launcher therefore uses `sys.executable`.
 dispatcher.py runs in pytest's main process. It starts a fork server for each set of imports, when it is first needed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

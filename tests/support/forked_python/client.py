@@ -28,7 +28,7 @@ def main(folder: str, *arguments: str) -> int:
             signal.signal(number, lambda number, _frame: connection.send(number))
         try:
             status = connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             sys.exit(f"the fork server for {imports} has ended:\n{Path(folder, 'log').read_text()}")
     return status if status >= 0 else 128 - status
 

@@ -1,7 +1,5 @@
 """A plugin of pytest that writes the commands `python` and `torchrun`, and hands each client to a suitable fork server."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

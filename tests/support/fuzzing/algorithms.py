@@ -1,7 +1,5 @@
 """Writes the statements of a random algorithm."""
 
-from __future__ import annotations
-
 from fuzzing import codecs
 from fuzzing.case import Loop
 from fuzzing.draws import Draws, braced

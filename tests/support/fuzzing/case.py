@@ -1,7 +1,5 @@
 """A case of the fuzzer. Its file is a spec whose first line is a comment that describes the training in JSON."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

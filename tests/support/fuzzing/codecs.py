@@ -1,7 +1,5 @@
 """Writes random codecs, and the clauses that use them."""
 
-from __future__ import annotations
-
 from fuzzing.draws import Draws
 
 DENSE = (

@@ -1,7 +1,5 @@
 """The random choices that all parts of the generator share."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

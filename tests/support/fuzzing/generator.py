@@ -1,7 +1,5 @@
 """Makes a random case from a seed. Most cases are valid, by the rules of docs/reference/."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

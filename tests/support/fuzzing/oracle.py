@@ -1,7 +1,5 @@
 """Runs the interpreter to get the weights that real workers must have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

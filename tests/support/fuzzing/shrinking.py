@@ -1,20 +1,15 @@
 """Makes a failing case small, by removing one part after another while the fault stays."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
 from fuzzing.case import Case, Loop
 
-T = TypeVar("T")
 
-
-def shrink(case: T, smaller: Callable[[T], list[T]], fails: Callable[[T], bool], seconds: float) -> T:
+def shrink[T](case: T, smaller: Callable[[T], list[T]], fails: Callable[[T], bool], seconds: float) -> T:
     """Search among the `smaller` cases for about `seconds`, and return the smallest case that still `fails`."""
     end, previous = time.monotonic() + seconds, None
     while case != previous:

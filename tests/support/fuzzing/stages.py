@@ -1,7 +1,5 @@
 """The stages through which a case can pass. Each raises an exception if relaxc has a fault."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Trains a case on real workers, with gradients that don't depend on the weights."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """Compares a script under `relaxc run` with the same script under plain torch."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

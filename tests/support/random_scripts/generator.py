@@ -1,7 +1,5 @@
 """Makes a random script from the rows of interface.py, and from the habits of training loops."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ tests/integrations/torch_interface/test_table.py fails if the installed torch ha
 lines of each row. They use the names of prelude.py. `UNIT` stands for the model or one of its sharded layers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from functools import cache

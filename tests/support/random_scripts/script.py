@@ -1,7 +1,5 @@
 """A script with its settings, and its result."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Completion offers the words that can stand at the cursor, which the texts mark by `|`."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS

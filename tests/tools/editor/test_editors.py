@@ -1,7 +1,5 @@
 """Neovim works with the lines of the guide, and the extension for VS Code can be built."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The rules of highlighting follow the grammar and the compiler's tables, for Pygments and for TextMate."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

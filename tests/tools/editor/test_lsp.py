@@ -1,7 +1,5 @@
 """The client of pygls talks to the real command `relaxc lsp` on its standard input and output."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """A hover explains the words for matrices, and shows the shape of a name. The texts mark the cursor by `|`."""
 
-from __future__ import annotations
-
 import pytest
 
 from relaxc.compiler.spec.builtins import MATRIX_FUNCTIONS

@@ -1,7 +1,5 @@
 """Tasks of users: ordinary models train as under DDP, and an invalid task gets an error."""
 
-from __future__ import annotations
-
 import copy
 import json
 import random
@@ -123,7 +121,7 @@ def test_an_evaluation_does_not_change_the_training() -> None:
     simulation = Simulation(task, WORKERS, ITERATIONS)
     for _ in simulation.run(pipeline.to_checked(pipeline.to_spec(pipeline.read_spec("local_sgd"), {})).program):
         simulation.evaluate(simulation.average_weights())
-    assert all(map(np.array_equal, simulation.weights, simulated(task, "local_sgd").weights))
+    assert all(map(np.array_equal, simulation.weights, simulated(task, "local_sgd").weights, strict=True))
 
 
 def test_the_copies_train_in_training_mode_and_keep_the_weights_and_attributes_of_the_model() -> None:

@@ -1,7 +1,5 @@
 """Simulated training: results against closed forms, specs of every kind, and the printed conclusions."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

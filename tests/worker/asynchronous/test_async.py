@@ -1,8 +1,6 @@
 """Asynchronous exchanges of compiled specs: no worker waits, the sum of the weights is kept, and training can be
 interrupted."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The interpreter repeats a recorded asynchronous run with the same bits."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

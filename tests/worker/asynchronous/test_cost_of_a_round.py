@@ -1,7 +1,5 @@
 """The cost of a round doesn't grow with the workers. One thread polls for all matchmakers, so the counts are exact."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

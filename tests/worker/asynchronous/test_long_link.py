@@ -1,7 +1,5 @@
 """`ready_pairs` shares the pairings evenly on a long link. The clock is simulated, so the counts are exact."""
 
-from __future__ import annotations
-
 import heapq
 import random
 import threading

@@ -1,7 +1,5 @@
 """A run leaves nothing behind in the store or in memory, however long it lasts."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

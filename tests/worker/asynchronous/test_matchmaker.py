@@ -1,8 +1,6 @@
 """Matchmakers find the peers of asynchronous exchanges. They run in threads of one process, over several kinds of
 store."""
 
-from __future__ import annotations
-
 import datetime as dt
 import random
 import threading

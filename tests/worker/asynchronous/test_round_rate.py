@@ -1,7 +1,5 @@
 """A worker warns if its asynchronous exchanges run less than half as often as the spec says."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch.distributed as dist

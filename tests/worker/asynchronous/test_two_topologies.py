@@ -1,7 +1,5 @@
 """An asynchronous block may mix over several topologies, whose connected components differ."""
 
-from __future__ import annotations
-
 import loops
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """torch.distributed.checkpoint gives each worker its own residuals back."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import loops

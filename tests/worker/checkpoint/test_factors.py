@@ -1,7 +1,5 @@
 """The states of low-rank specs with other workers. A worker's error means something only beside all other errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The first step after a load resumes the plan or logs why not, and no loaded state outlives it."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from pathlib import Path

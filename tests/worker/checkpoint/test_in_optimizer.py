@@ -1,7 +1,5 @@
 """The state of a plan travels in `optimizer.state_dict()`, so a script for DDP saves and resumes it."""
 
-from __future__ import annotations
-
 import copy
 import io
 import math

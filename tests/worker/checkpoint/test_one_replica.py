@@ -1,7 +1,5 @@
 """A checkpoint of torch.distributed.checkpoint has the weights and both moments of one replica, never a mix."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """state_dict() of gradient plans holds tensors and plain values. Training resumes with the same bits."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,8 +1,6 @@
 """state_dict() of programs. Training resumes with the same bits, and on another number of workers by the stated
 rule."""
 
-from __future__ import annotations
-
 import copy
 import io
 from typing import Any

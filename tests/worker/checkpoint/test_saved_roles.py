@@ -1,7 +1,5 @@
 """A run takes the roles of the run that it resumes, since they decide which statement applies."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A saved optimizer has no tensor of zeros, and no value in a wider type than the plan keeps."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The gradient exchange and the exchanges of programs keep their memory in the same kinds of entries."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

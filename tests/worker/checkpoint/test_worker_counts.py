@@ -1,7 +1,5 @@
 """A state that another number of workers has saved. Delayed gradients and residuals still add up to the same mean."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -4,8 +4,6 @@ The only parameter is a bucket with a multiple of 512 * workers elements, so tha
 Bagua: the bucket divided by the number of workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`relax gradients` compensates for its delay in ordinary training loops. Only `predict` knows the formula."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Decode checks at run time. Only failed blocks are counted and sent again, and workers that are far apart converge."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

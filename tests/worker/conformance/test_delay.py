@@ -1,7 +1,5 @@
 """With a delay of k the first k iterations change nothing. Then each applies the gradient of k iterations before."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import loops

@@ -1,7 +1,5 @@
 """`.grad` is the mean in the parameter's own layout, for any strides, size and dtype."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

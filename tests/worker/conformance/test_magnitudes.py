@@ -1,7 +1,5 @@
 """Very small, very large and non-finite numbers. A non-finite gradient only affects its own step."""
 
-from __future__ import annotations
-
 import math
 
 import loops

@@ -1,7 +1,5 @@
 """On CPUs, specs with matrices give the interpreter's bits, for any memory order, orientation and dtype."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

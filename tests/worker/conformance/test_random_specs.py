@@ -1,7 +1,5 @@
 """Fixed cases of the fuzzer: real workers give the interpreter's bits for specs that aren't ours."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import sys

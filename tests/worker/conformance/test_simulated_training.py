@@ -1,7 +1,5 @@
 """`relaxc simulate` gives the weights of real workers whose loop has a torch optimizer, a schedule and clipping."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plans with other sizes and another order of buckets. The buckets never change a result."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import loops

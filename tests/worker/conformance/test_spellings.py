@@ -1,7 +1,5 @@
 """Specs that mean the same compute the same bits and send the same bytes, also with bf16 and missing gradients."""
 
-from __future__ import annotations
-
 import loops
 import pytest
 import torch

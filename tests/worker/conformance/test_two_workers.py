@@ -1,7 +1,5 @@
 """Between two workers, `route = auto` takes the route `gather`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import loops

@@ -1,7 +1,5 @@
 """`check_every` compares replicas that must be equal, when their weights are complete."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Each figure of metrics() against a value that the test computes in another way."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -1,7 +1,5 @@
 """A run goes on after torch's profiler has ended, although some of its messages are still in flight."""
 
-from __future__ import annotations
-
 import ctypes
 
 import loops

@@ -1,7 +1,5 @@
 """Reports of a plan: bytes, profiler ranges and drift. Global state of the process is left alone."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

@@ -1,8 +1,6 @@
 """The codecs of the papers in torch: each function returns a tensor after encoding and decoding. Scales are sent in
 f32."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

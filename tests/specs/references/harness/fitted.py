@@ -1,7 +1,5 @@
 """The codec `fitted` in torch. It counts the bits of a message element by element, and writes no message."""
 
-from __future__ import annotations
-
 import math
 
 import torch

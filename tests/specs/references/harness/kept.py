@@ -1,7 +1,5 @@
 """Codecs that send some elements exactly and the others not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """Means of encoded values, with and without error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

@@ -15,8 +15,6 @@ A reference is a module named after its spec, with
 tests/specs/references/easgd.py is a short example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

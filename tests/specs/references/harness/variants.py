@@ -1,8 +1,6 @@
 """Variants of specs: other arguments and topologies. Each has the text of the spec, its reference, and the
 settings of the reference."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

@@ -75,7 +75,7 @@ def main(entry_point, spec, way):
     of_ranks = loops.everywhere(local_tensors(state), dist.get_world_size())
     loops.same(local_tensors(loaded), of_ranks[rank % shards])
     if rank == 0:
-        print("replicas differ:", not all(map(torch.equal, of_ranks[0], of_ranks[shards])))
+        print("replicas differ:", not all(map(torch.equal, of_ranks[0], of_ranks[shards], strict=True)))
     dist.barrier()
 
 

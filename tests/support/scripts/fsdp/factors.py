@@ -22,9 +22,9 @@ def gradients(mesh, factor, dtype, way):
     # With one rank, NCCL skips the last of these 4,225 elements.
     model = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1)).to(DEVICE)
     fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=getattr(torch, dtype)))
-    if int(factor):  # torch 2.7 has only the second name
-        getattr(model, "set_gradient_divide_factor", model.set_reduce_scatter_divide_factor)(float(factor))
-    if way == "sums" and hasattr(model, "set_force_sum_reduction_for_comms"):
+    if int(factor):
+        model.set_gradient_divide_factor(float(factor))
+    if way == "sums":
         model.set_force_sum_reduction_for_comms(True)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     torch.manual_seed(RANK)

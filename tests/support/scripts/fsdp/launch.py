@@ -24,7 +24,7 @@ if HOST is None:
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
 os.environ.update(WORLD_SIZE="4", LOCAL_WORLD_SIZE="2", TORCHELASTIC_RUN_ID="test", OMP_NUM_THREADS="1")
 os.environ["HF_HOME"] = os.path.abspath("cache")  # noqa: PTH100
-for module in ["one_gloo_thread", *sys.argv[1].split(",")]:
+for module in sys.argv[1].split(","):
     importlib.import_module(module)
 importlib.import_module("torch.multiprocessing").start_processes(
     work, nprocs=4 if HOST is None else 2, start_method="fork"
