@@ -1,6 +1,6 @@
 """Gradient accumulation, mixed precision with loss scaling, and gradient clipping:
 
-$ torchrun --nproc-per-node 2 examples/accumulate_amp_clip.py
+$ torchrun --master-port 29500 --nproc-per-node 2 examples/accumulate_amp_clip.py
 """
 
 from contextlib import nullcontext

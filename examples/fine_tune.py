@@ -3,9 +3,10 @@
 This is an ordinary DDP script, which doesn't import relaxc. The first command trains for a few steps with DDP, and the
 second one with gradients that are quantized to 4 bits. Any long text file can replace ARCHITECTURE.md:
 
-$ torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 ARCHITECTURE.md --steps 4 --held-out 4
-$ relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 \\
-      ARCHITECTURE.md --steps 4 --held-out 4
+$ torchrun --master-port 29500 --nproc-per-node 2 examples/fine_tune.py \\
+      distilbert/distilgpt2 ARCHITECTURE.md --steps 4 --held-out 4
+$ relaxc run --spec four_bits -- torchrun --master-port 29500 --nproc-per-node 2 examples/fine_tune.py \\
+      distilbert/distilgpt2 ARCHITECTURE.md --steps 4 --held-out 4
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Hybrid sharding with FSDP2: 2 replicas with 2 shards each.
 
-$ torchrun --nproc-per-node 4 examples/fsdp2.py
+$ torchrun --master-port 29500 --nproc-per-node 4 examples/fsdp2.py
 
 FSDP2 all-gathers the weights and reduce-scatters the gradients within a replica, where links are fast. relaxc handles
 the communication between replicas, and compresses it.

@@ -1,6 +1,6 @@
 """MuLoCo (Therien et al. 2025): DiLoCo with Muon as the inner optimizer, and 2-bit pseudo-gradients.
 
-$ torchrun --nproc-per-node 2 examples/muloco.py
+$ torchrun --master-port 29500 --nproc-per-node 2 examples/muloco.py
 """
 
 import torch

@@ -1,6 +1,6 @@
 """A loop with a sharded optimizer and its own collectives, on 2 hosts with 2 processes each:
 
-$ torchrun --nproc-per-node 4 examples/own_collectives.py
+$ torchrun --master-port 29500 --nproc-per-node 4 examples/own_collectives.py
 
 The optimizer is sharded within each host, where links are fast. Between the hosts, `relaxc.Exchange` runs a quantized
 all-reduce of the gradient shards.

@@ -1,6 +1,6 @@
 """A plain training loop without DDP. This command trains with decentralized SGD (D-PSGD):
 
-$ torchrun --nproc-per-node 2 examples/plain.py --spec dpsgd
+$ torchrun --master-port 29500 --nproc-per-node 2 examples/plain.py --spec dpsgd
 """
 
 import torch

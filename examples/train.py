@@ -1,7 +1,7 @@
 """Trains with a compiled plan. Only the line with `relaxc` differs from a DDP script.
 
 $ relaxc compile examples/gradients.relax -o build/gradients
-$ torchrun --nproc-per-node 2 examples/train.py
+$ torchrun --master-port 29500 --nproc-per-node 2 examples/train.py
 """
 
 from itertools import islice

@@ -40,7 +40,7 @@ SECONDS_BEFORE_WAIT_MESSAGE = 5.0
 PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
 PROCESS_NAME = b"supervisor"
 USAGE_ERROR = 2
-COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
+COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --master-port 29500 train.py"
 
 
 # --- in the process of relaxc

@@ -42,6 +42,7 @@ def printed_commands(name: str) -> str:
 def run_in_shell(commands: str) -> str:
     """Run the commands in a folder that has the files of the repository's root that they need. Return their output."""
     environment = {**os.environ, "PATH": search_path(), "PET_MASTER_PORT": str(free_port())}
+    commands = commands.replace("--master-port 29500", f"--master-port {free_port()}")  # another test may use it
     # Unlike tmp_path, this folder doesn't stay. It may hold a fine-tuned model of 300 MB.
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
         for name in ("examples", "ARCHITECTURE.md"):

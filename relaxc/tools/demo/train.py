@@ -1,6 +1,6 @@
 """Trains a small GPT on the source of Python's standard library, with DistributedDataParallel.
 
-Start it with `torchrun --nproc-per-node 2 train.py`.
+Start it with `torchrun --master-port 29500 --nproc-per-node 2 train.py`.
 """
 
 import argparse
