@@ -169,7 +169,7 @@ def train(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
+    # PyTorch may hang if DDP outlives its Gloo group, so the model is local to train().
     train(parse_arguments())
     if dist.is_initialized():
         dist.destroy_process_group()

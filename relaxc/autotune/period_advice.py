@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from relaxc.autotune.bottleneck import Bottleneck
 from relaxc.predict.cost_model import LATENCIES, best_period
-from relaxc.predict.efficiency import TUNABLE, for_workers, with_period
+from relaxc.predict.efficiency import TUNABLE_SPEC, for_workers, with_period
 from relaxc.predict.simulator.periods import initial_scalars, periods
 from relaxc.worker.worker import Worker
 
@@ -20,7 +20,7 @@ class PeriodAdvice(NamedTuple):
     def of(worker: Worker) -> PeriodAdvice | None:
         """Describe the run of a worker, or return None if it has another spec."""
         body, workers = worker.scheduled.manifest.bodies[-1], worker.scheduled.schedule.workers
-        if body.program is None or body.statement.split()[:3] != ["relax", "with", TUNABLE]:
+        if body.program is None or body.statement.split()[:3] != ["relax", "with", TUNABLE_SPEC]:
             return None
         period = min(periods(body.program, initial_scalars(body.program, workers)), default=1)
         return PeriodAdvice(period, workers, worker.connection.groups.latency)

@@ -122,7 +122,8 @@ def _headers() -> Finding:
     path = Path(sysconfig.get_path("include")) / "Python.h"
     if path.is_file():
         return Finding("Python.h", Level.OK, str(path))
-    return Finding("Python.h", Level.MISSING, f"not in {path.parent}", "apt-get install python3-dev (Debian)")
+    remedy = f"apt-get install python{sysconfig.get_python_version()}-dev (Debian)"
+    return Finding("Python.h", Level.MISSING, f"not in {path.parent}", remedy)
 
 
 # --- torch

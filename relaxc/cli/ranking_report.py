@@ -8,7 +8,7 @@ from rich.table import Table
 
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
-from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE
+from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE, are_buffers_notable
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
 
@@ -50,7 +50,7 @@ class RankingReport:
     def _has_large_buffers(self) -> bool:
         """Whether the autotuner's pick waits for the network, and the buffers are a notable part of its bytes."""
         plan = self.ranking.autotuned
-        is_notable = plan.bytes > NOTABLE_FACTOR * (plan.bytes - plan.buffer_bytes)
+        is_notable = are_buffers_notable(plan.bytes, plan.buffer_bytes)
         return is_notable and plan.step > NOTABLE_FACTOR * self.ranking.alone.step
 
     @property

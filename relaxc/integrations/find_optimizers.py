@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from relaxc.base.patches import patch
 from relaxc.model.training_objects import inner_optimizers, parameters_of
-from relaxc.predict.cost_model import uses_matrices
+from relaxc.predict.cost_model import is_matrix_optimizer
 from relaxc.worker.state.in_optimizer import note_loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -61,7 +61,9 @@ def find_matrix_optimizer() -> str:
 
     All optimizers of the process count, since one may update copies of the model's weights.
     """
-    return next((type(o).__name__ for o in _existing() if isinstance(o, Optimizer) and uses_matrices(type(o))), "")
+    return next(
+        (type(o).__name__ for o in _existing() if isinstance(o, Optimizer) and is_matrix_optimizer(type(o))), ""
+    )
 
 
 def find_scalers() -> list[GradScaler]:

@@ -1,6 +1,5 @@
 """Describes DDP's broadcast of a model's buffers, which precedes each forward pass and which no plan compresses."""
 
-import inspect
 from collections.abc import Iterable
 
 import torch
@@ -9,15 +8,13 @@ from relaxc.base.units import format_bytes
 
 
 def bytes_of(buffers: Iterable[torch.Tensor]) -> int:
-    return sum(buffer.numel() * buffer.element_size() for buffer in buffers)
+    return sum(buffer.nbytes for buffer in buffers)
 
 
 def broadcast_advice(size: float) -> str:
     """Return the sentences that name the `size` of the buffers, and the argument that ends their broadcast."""
-    arguments = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__).parameters
-    argument = "forward_sync_buffers" if "forward_sync_buffers" in arguments else "broadcast_buffers"
     return (
         f"DDP broadcasts {format_bytes(size)} of buffers before each forward pass, and no plan compresses them. "
-        f"If they are constant, as masks are, pass {argument}=False to DDP, "
+        "If they are constant, as masks are, pass forward_sync_buffers=False to DDP, "
         "or ddp_broadcast_buffers=False to Trainer"
     )

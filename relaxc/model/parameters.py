@@ -194,7 +194,7 @@ def repeated_parameter_error(model: nn.Module) -> ModelError | None:
     for name, parameter in model.named_parameters():
         if not seen.isdisjoint((name, id(parameter))):
             message = f"the model's named_parameters() repeats the name {name} or its parameter"
-            return ModelError("RX0457", message, "let it yield each parameter once, and with its own name")
+            return ModelError("RX0457", message, "make it yield each parameter once, under a unique name")
         seen.update((name, id(parameter)))
     return None
 

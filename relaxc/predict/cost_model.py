@@ -21,7 +21,7 @@ NOTABLE_FACTOR = 1.15
 MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
 LINK_MARGIN = 1.2
-"""A step with local steps that the link limits was measured at up to this many times its predicted time."""
+"""A safety factor on the predicted transfer time of local SGD. Link-bound steps take up to 20 % longer."""
 LAST_BYTES_FRACTION = 1 / 3
 """The smallest fraction of an exchange that can't overlap with the backward pass, since its gradients come last."""
 LATENCIES = 2
@@ -66,7 +66,7 @@ CANDIDATES = (
 
 MATRIX_OPTIMIZERS = ("Muon", "Dion", "Scion", "Orthogonal", "SOAP", "Shampoo", "Kron", "PSGD", "KFAC")
 """Parts of the class names of optimizers that orthogonalize or precondition with matrices. Such an optimizer magnifies
-the weak directions of a gradient, which quantization noise fills. Its state doesn't show this, so its name must."""
+the weak directions of a gradient, which quantization noise fills. Only the name identifies one."""
 FOR_MATRIX_OPTIMIZERS = CANDIDATES[:1]
 """The plans that the autotuner may pick if the script has such an optimizer."""
 
@@ -142,7 +142,7 @@ class Workload:
         efficiency = efficiency_of(candidate, self.hosts).median
         if candidate is not None and candidate.has_local_steps:  # Each worker then keeps its own buffers.
             computing, transfer = self._local_times(candidate)
-            return Estimate(candidate, sent, max(computing, transfer + LATENCIES * self.latency), efficiency)
+            return Estimate(candidate, sent, _local_step(computing, transfer, self.latency), efficiency)
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         broadcast = 8 * self.buffer_bytes / self.rate
@@ -150,7 +150,7 @@ class Workload:
         return Estimate(candidate, sent + self.buffer_bytes, self.computing + kernels + waiting, efficiency)
 
     def local_steps(self) -> tuple[Candidate, Candidate]:
-        """Return LOCAL_STEPS, of which the last one has its best period."""
+        """Return LOCAL_STEPS, with the best period for `late_signs`."""
         first, tunable = LOCAL_STEPS
         computing, transfer = self._local_times(tunable)
         period = best_period(computing, LINK_MARGIN * PERIODS[0] * transfer, self.latency, self.hosts)
@@ -164,7 +164,7 @@ class Workload:
     def _local_times(self, candidate: Candidate) -> tuple[float, float]:
         """Return the seconds for which a local step computes, and the seconds for which it occupies the link.
 
-        The first include the traffic within a host. No trial checks them, so a host's GPUs are assumed to have PCIe.
+        The compute time includes the traffic within a host. No trial checks this estimate, so it assumes PCIe.
         """
         sent, followers = self.exchange_bytes(candidate), self.per_host - 1
         elements = sum(each.elements for each in self.parameters)
@@ -213,7 +213,7 @@ def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> fl
     return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
 
 
-def uses_matrices(optimizer: type) -> bool:
+def is_matrix_optimizer(optimizer: type) -> bool:
     """Whether the name of an optimizer's class, or of one of its bases, contains one of MATRIX_OPTIMIZERS."""
     return any(name.lower() in base.__name__.lower() for base in optimizer.__mro__ for name in MATRIX_OPTIMIZERS)
 
@@ -222,7 +222,7 @@ def why_no_fewer_bits(optimizer: str) -> str:
     """Return the sentence with which the log and `relaxc predict` explain FOR_MATRIX_OPTIMIZERS."""
     return (
         f"automatic mode goes no lower than {FOR_MATRIX_OPTIMIZERS[-1].spec}, since the script has the optimizer "
-        f"{optimizer}. With fewer bits, optimizers that orthogonalize or precondition with matrices need far more steps"
+        f"{optimizer}. Optimizers that orthogonalize or precondition with matrices may need more steps with fewer bits"
     )
 
 
@@ -256,20 +256,30 @@ def plan_to_try(workload: Workload, candidates: Iterable[Candidate], time_to_los
     return best(faster) if faster else None
 
 
+def are_buffers_notable(sent: float, buffer_bytes: float) -> bool:
+    """Whether DDP's buffers are a notable part of the `sent` bytes, which include them."""
+    return sent > NOTABLE_FACTOR * (sent - buffer_bytes)
+
+
+def _local_step(computing: float, transfer: float, latency: float) -> float:
+    """Return the seconds of a step whose exchange overlaps with the computation."""
+    return max(computing, transfer + LATENCIES * latency)
+
+
 class _Period(NamedTuple):
     period: int
     time_to_loss: float
 
 
 def best_period(computing: float, transfer: float, latency: float, workers: int) -> int:
-    """Return the period with which TUNABLE reaches a loss soonest, among those whose efficiency is known.
+    """Return the period with which TUNABLE_SPEC reaches a loss soonest, among those whose efficiency is known.
 
     A step takes at least `computing` seconds. The exchanges of a whole period occupy the link for `transfer` seconds.
     """
     periods = []
     for period in range(PERIODS[0], PERIODS[-1] + 1):
         if efficiency := for_workers(with_period(period), workers, depends_on_workers=True):
-            step = max(computing, transfer / period + LATENCIES * latency)
+            step = _local_step(computing, transfer / period, latency)
             periods.append(_Period(period, step / efficiency.median))
     return best(periods).period
 

@@ -28,7 +28,7 @@ WORKERS = 4
 """The number of workers in most measurements."""
 FEWEST_TASKS = 2
 """One task gives no efficiency, since a spec may match DDP on one task and need four times the steps on another."""
-TUNABLE, PERIODS = "late_signs", (4, 8, 16, 32)
+TUNABLE_SPEC, PERIODS = "late_signs", (4, 8, 16, 32)
 """The spec whose period relaxc fits to a link, and its measured periods. The first one is its default."""
 
 
@@ -94,13 +94,13 @@ def shipped() -> tuple[Measurement, ...]:
 
 
 def with_period(period: int) -> str:
-    """Return the name of TUNABLE with a period. It has the words that follow `--spec` in a command."""
-    return TUNABLE if period == PERIODS[0] else f"{TUNABLE} --set period={period}"
+    """Return the arguments of `--spec` for a period, such as `late_signs --set period=8`."""
+    return TUNABLE_SPEC if period == PERIODS[0] else f"{TUNABLE_SPEC} --set period={period}"
 
 
 def period_in(name: str) -> int | None:
     """Return the period that a result of `with_period` sets, or None if the name sets none."""
-    return int(found[1]) if (found := re.fullmatch(rf"{TUNABLE} --set period=(\d+)", name)) else None
+    return int(found[1]) if (found := re.fullmatch(rf"{TUNABLE_SPEC} --set period=(\d+)", name)) else None
 
 
 def all_measured(name: str) -> list[Efficiency]:
@@ -150,7 +150,7 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
 
 
 def _for_period(period: int, workers: int) -> Efficiency | None:
-    """Return the efficiency of TUNABLE, times the fraction of it that each task of PERIODS keeps with this period.
+    """Return the efficiency of TUNABLE_SPEC, scaled by the measured ratio of this period to the default one.
 
     The fractions are interpolated over the logarithm of the period. Beyond PERIODS there is no result.
     """
@@ -160,8 +160,8 @@ def _for_period(period: int, workers: int) -> Efficiency | None:
         values = [rows[with_period(each), first.task].efficiency / first.efficiency for each in PERIODS]
         return msgspec.structs.replace(first, efficiency=float(np.interp(log(period), np.log(PERIODS), values)))
 
-    kept = summarize([fraction(row) for row in rows.values() if row.spec == TUNABLE])
-    usual = for_workers(TUNABLE, workers, depends_on_workers=True)
+    kept = summarize([fraction(row) for row in rows.values() if row.spec == TUNABLE_SPEC])
+    usual = for_workers(TUNABLE_SPEC, workers, depends_on_workers=True)
     if kept is None or usual is None or not PERIODS[0] <= period <= PERIODS[-1]:
         return None
     figures = usual.median * kept.median, usual.low * kept.low, usual.high * kept.high

@@ -69,7 +69,7 @@ def test_a_guess_by_the_order_of_the_modules_is_named(pool: Pool, way: str, forw
     (warning,) = chain(*pool.run(guesses, 2, way, forward))
     chosen, example = ("head.weight", "head") if forward == "unknown head" else ("body.weight", "body")
     assert f"the role `output`, which relaxc had to guess, since {reason}" in warning
-    assert f"gives this role to {chosen}. " in warning and warning.endswith(f'such as `"{example}.weight"`')
+    assert f"gives this role to {chosen}. " in warning and f'such as `"{example}.weight"`, or delete it' in warning
 
 
 @pytest.mark.parametrize("way", ["attach with a sample", "wrapper", "elastic wrapper", "compiled Exchange"])

@@ -56,7 +56,7 @@ def with_later_muon(rank: int, workers: int) -> list[str]:
         model = relaxc.DistributedDataParallel(loops.mlp())
         plans = train(model, optimizer_named("Adam", model.parameters()), link, 25)
         plans += train(model, optimizer_named("Muon" if rank else "Adam", model.parameters()), link, 25)
-        assert count("begins again from torch's DDP, since the script now has the optimizer Muon", link) == 1
+        assert count("restarts from torch's DDP, since the script now has the optimizer Muon", link) == 1
     return in_order(plans)
 
 

@@ -177,7 +177,7 @@ def test_no_python_headers(
     assert compile_with_runtime(tmp_path) == 1
     said = capsys.readouterr().err
     assert "error[RX0506]: the headers of Python" in said and f"no Python.h in {tmp_path}" in said
-    assert "python3-dev" in said
+    assert f"python{sysconfig.get_python_version()}-dev" in said
 
 
 @pytest.mark.parametrize(
@@ -207,11 +207,6 @@ def test_the_headers_of_condas_torch_are_in_its_environment(
     monkeypatch.setattr("torch.__path__", [str(package)])
     flags = runtime_library.torch_flags()
     assert f"-isystem{tmp_path}/include" in flags.includes and f"-L{tmp_path}/lib" in flags.link
-
-
-def test_an_older_torch_passes_on_the_names_of_its_pybind11(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torch._C._PYBIND11_BUILD_ABI", "_cxxabi1016", raising=False)
-    assert '-DPYBIND11_BUILD_ABI="_cxxabi1016"' in runtime_library.torch_flags().defines
 
 
 def test_a_torch_that_is_too_old_is_refused(

@@ -33,11 +33,6 @@ def test_a_first_attempt_gets_advice(spec: str, advice: str, capsys: pytest.Capt
     assert advice in capsys.readouterr().err
 
 
-def test_a_setting_without_a_param_says_how_to_add_one(capsys: pytest.CaptureFixture[str]) -> None:
-    assert status(["check", "relax with local_sgd", "--set", "period=4"]) == 1
-    assert "add `param period = ...`" in capsys.readouterr().err
-
-
 def test_a_bare_name_points_to_the_file_of_this_name(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     assert status(["new", "my_diloco", "--from", "diloco"]) == 0 and status(["check", "my_diloco"]) == 2

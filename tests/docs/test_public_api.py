@@ -16,6 +16,7 @@ import doctest
 import inspect
 import re
 import textwrap
+from annotationlib import Format
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
@@ -81,7 +82,7 @@ def raises_itself(function: Any) -> bool:
 @pytest.mark.parametrize("name", PUBLIC)
 def test_a_docstring_has_its_sections(name: str) -> None:
     docstring, function = inspect.getdoc(PUBLIC[name]) or "", code_of(PUBLIC[name])
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     documented = re.findall(r"^    \**(\w+):", section(docstring, "Args"), re.MULTILINE)
     assert documented == [a for a in signature.parameters if a != "self"], "list each argument under `Args:`"
     if not re.fullmatch(r"None|(Iterator|AbstractContextManager)\[None\]", str(signature.return_annotation)):

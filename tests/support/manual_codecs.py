@@ -91,7 +91,7 @@ def natural() -> Codec:
         CodecLet("drawn", apply("-", apply("+", Read("power"), StochasticRound(within)), 1)),
         CodecLet("known", apply("where", apply("<", size, 2.0**-126), 0, apply("min", above, 254))),
         SendField(0, "negative", apply("where", apply("<", X, 0), 1, 0)),
-        SendField(1, "exponent", apply("where", apply("<", size, float("inf")), Read("known"), 255)),
+        SendField(1, "exponent", apply("where", apply("<=", size, 2.0**127), Read("known"), 255)),
         CodecLet(
             "sent",
             apply("where", apply("<", Read("exponent"), 255), apply("^", 2, apply("-", Read("exponent"), 127)),

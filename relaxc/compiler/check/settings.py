@@ -13,7 +13,7 @@ from relaxc.compiler.syntax.diagnostics import Collector, Source, Span, closest,
 
 
 def with_clauses(file: tree.File, settings: Mapping[str, str], report: Collector) -> tree.File:
-    """Return the file with a clause for each setting that names no param. Report each name that nothing has."""
+    """Return the file with a clause for each setting that names no param. Report unknown names."""
     params = [item.name for item in file.items if isinstance(item, tree.Param)]
     keys = [_keys_of(item, file) if isinstance(item, tree.Relax) else () for item in file.items]
     known = list(dict.fromkeys([*params, *(key for of_item in keys for key in of_item)]))
@@ -31,7 +31,7 @@ def with_clauses(file: tree.File, settings: Mapping[str, str], report: Collector
 
 
 def _keys_of(item: tree.Relax, file: tree.File) -> Sequence[str]:
-    """Return the keys that a statement accepts. Bare clauses accept those of each statement that they may stand for."""
+    """Return the keys that a statement accepts. For bare clauses, these are the keys of all built-in statements."""
     if item.algorithm is None:
         quantities = PREFERENCE if item.is_bare else [item.quantity]
         return [key for name, builtin in BUILTIN_STATEMENTS.items() if name in quantities for key in builtin.names]
@@ -54,7 +54,7 @@ def _report_unknown(name: str, span: Span, known: Sequence[str], report: Collect
 
 
 def text_with_settings(written: tree.File, changed: tree.File, settings: Mapping[str, str]) -> str:
-    """Return a text that means what a correct spec means with `settings`. `changed` comes from `with_clauses`."""
+    """Return the spec's text with `settings` written into it. `changed` comes from `with_clauses`."""
     text = written.source.text
     for item, new in reversed(list(zip(written.items, changed.items, strict=True))):
         if isinstance(item, tree.Param) and item.name in settings:

@@ -96,7 +96,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=60)
     steps = parser.parse_args().steps
     dist.init_process_group("gloo")
-    train(steps)  # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
+    train(steps)  # PyTorch may hang if DDP outlives its Gloo group, so the model is local to train().
     dist.destroy_process_group()
 
 

@@ -1,4 +1,4 @@
-"""Fits the saved scales of `equilibrate` to a plan, also if an earlier format has other scales for a parameter.
+"""Loads the saved scales of `equilibrate`, and converts those of earlier formats.
 
 The residuals belong to the scaled gradients, so they are valid only together with their scales.
 """
@@ -19,7 +19,7 @@ from relaxc.worker.state.tensor_entries import entries
 
 
 def fitting_scales(values: Mapping[str, Any], connection: Connection) -> dict[str, torch.Tensor]:
-    """Return the saved scales that fit this plan, and the residuals that must change. The plan measures other scales.
+    """Return the saved scales that fit this plan, and the residuals that must change. Others are measured again.
 
     The residuals in `values` must have the sizes of the connection.
     """

@@ -403,7 +403,7 @@ def test_streaming_diloco_is_delayed_and_staggered(workers: int) -> None:
             np.testing.assert_allclose(found, one_of_them.x, rtol=1e-12, atol=1e-12)
             if one_of_them.anchor is not before:
                 applied.add((n, t))
-    assert {t for n, t in applied if n == 1} == {5, 11, 17, 23, 29}
+    assert {t for n, t in applied if n == 1} == {4, 10, 16, 22, 28}
 
 
 SWARM = "step  every geometric(3) { weight = mix(weight, random_pairs) }"

@@ -19,7 +19,7 @@ atexit.unregister(gc.freeze)  # see sitecustomize.py: this worker must free its 
 torch.set_num_threads(1)
 what, folder = sys.argv[1], Path(sys.argv[2])
 attempt, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
-# Each attempt has its own store prefix. Otherwise Gloo in torch 2.13 reads the previous attempt's addresses.
+# Each attempt has its own store prefix. Otherwise Gloo may read the previous attempt's addresses.
 shared = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
 store = dist.PrefixStore(f"attempt{attempt}", shared)
 dist.init_process_group("gloo", store=store, rank=rank, world_size=int(os.environ["WORLD_SIZE"]))
