@@ -73,6 +73,10 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # later collections then skip the objects of all imported modules
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # The bindings of triton would report its frozen objects as leaks.
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Let the test and its commands compile kernels with -O0, which takes a fifth of the time, unless it tests them."""
     is_of_kernels = item.path.is_relative_to(Path(__file__).with_name("kernels"))
