@@ -19,13 +19,14 @@ from relaxc.autotune.observer import ObservedModel
 from relaxc.autotune.period_advice import PeriodAdvice
 from relaxc.autotune.summary import PlanPeriod
 from relaxc.autotune.times import typical_step
-from relaxc.autotune.traffic import find_layout, gradient_bytes
+from relaxc.autotune.traffic import device_for, find_layout, gradient_bytes
 from relaxc.autotune.watched_model import WatchedModel
 from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.objects import is_of_replicate
 from relaxc.base.torch_compat.sharded_parameter import local_shard
+from relaxc.comm.replicas import Replicas
 from relaxc.errors import ModelError
 from relaxc.integrations.find_optimizers import find_matrix_optimizer, find_optimizers
 from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
@@ -61,7 +62,8 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
         parameters, group = worker.checked.parameters, group or dist.group.WORLD
         layout = find_layout(group, parameters.device, shard_of(parameters)[1])
         name = worker.scheduled.manifest.title.removesuffix(".relax")
-        period = PlanPeriod(name, "the user has given it", shards=layout.shards, period_advice=PeriodAdvice.of(worker))
+        advice = PeriodAdvice.of(worker, Replicas(group, device_for(group, parameters.device)))
+        period = PlanPeriod(name, "the user has given it", shards=layout.shards, period_advice=advice)
         ranks, is_asynchronous = dist.get_process_group_ranks(group), worker.programs.async_exchanges is not None
         period.search = BottleneckSearch(name, ranks, is_asynchronous, key=parameters.device.type)
         adapter.watcher = ObservedModel(period, parameters.device, layout, gradient_bytes(parameters.tensors, dtype))

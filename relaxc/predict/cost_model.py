@@ -5,13 +5,14 @@ adds the time of the plan's kernels. It only picks the plan to try: in a run, th
 decide. `relaxc predict` uses the same model (ranking.py).
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.efficiency import PERIODS, Efficiency, for_workers, with_period
+from relaxc.predict.efficiency import PERIODS, Efficiency, for_workers, period_in, with_period
 from relaxc.predict.host_rates import GLOO_RATE, PCIE_RATE
 
 TOLERANCE = 0.03
@@ -142,7 +143,9 @@ class Workload:
         efficiency = efficiency_of(candidate, self.hosts).median
         if candidate is not None and candidate.has_local_steps:  # Each worker then keeps its own buffers.
             computing, transfer = self._local_times(candidate)
-            return Estimate(candidate, sent, _local_step(computing, transfer, self.latency), efficiency)
+            period = period_in(candidate.spec) or 1
+            steps = LocalSteps(computing, period * transfer, self.latency, self.parameters, self.hosts)
+            return Estimate(candidate, sent, steps.step(period), efficiency)
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         broadcast = 8 * self.buffer_bytes / self.rate
@@ -153,7 +156,8 @@ class Workload:
         """Return LOCAL_STEPS, with the best period for `late_signs`."""
         first, tunable = LOCAL_STEPS
         computing, transfer = self._local_times(tunable)
-        period = best_period(computing, LINK_MARGIN * PERIODS[0] * transfer, self.latency, self.hosts)
+        transfer *= LINK_MARGIN * PERIODS[0]
+        period = LocalSteps(computing, transfer, self.latency, self.parameters, self.hosts).best_period()
         return first, tunable._replace(
             spec=with_period(period),
             matrix_bits=tunable.matrix_bits * PERIODS[0] / period,
@@ -261,27 +265,40 @@ def are_buffers_notable(sent: float, buffer_bytes: float) -> bool:
     return sent > NOTABLE_FACTOR * (sent - buffer_bytes)
 
 
-def _local_step(computing: float, transfer: float, latency: float) -> float:
-    """Return the seconds of a step whose exchange overlaps with the computation."""
-    return max(computing, transfer + LATENCIES * latency)
-
-
 class _Period(NamedTuple):
     period: int
     time_to_loss: float
 
 
-def best_period(computing: float, transfer: float, latency: float, workers: int) -> int:
-    """Return the period with which TUNABLE_SPEC reaches a loss soonest, among those whose efficiency is known.
+class LocalSteps(NamedTuple):
+    """A model and a link for a spec whose parameters take turns, and apply each mean one step after its turn."""
 
-    A step takes at least `computing` seconds. The exchanges of a whole period occupy the link for `transfer` seconds.
-    """
-    periods = []
-    for period in range(PERIODS[0], PERIODS[-1] + 1):
-        if efficiency := for_workers(with_period(period), workers, depends_on_workers=True):
-            step = _local_step(computing, transfer / period, latency)
-            periods.append(_Period(period, step / efficiency.median))
-    return best(periods).period
+    computing: float
+    """The seconds of a step without its waits."""
+    transfer: float
+    """The seconds for which the exchanges of a whole period occupy the link."""
+    latency: float
+    parameters: Sequence[Parameter]
+    workers: int
+
+    def turns(self, period: int) -> int:
+        """Return the steps of a period that start an exchange. A vector is too small to get a step of its own."""
+        return max(min(period, sum(len(each.full_shape) > 1 for each in self.parameters)), 1)
+
+    def step(self, period: int) -> float:
+        """Return the mean seconds of a step. Only the steps with a turn can wait."""
+        turns = self.turns(period)
+        wait = max(self.transfer / turns + LATENCIES * self.latency - self.computing, 0)
+        return self.computing + wait * turns / period
+
+    def time_to_loss(self, period: int) -> float:
+        """Return the step time of TUNABLE_SPEC divided by its efficiency, or infinity if that is unknown."""
+        efficiency = for_workers(with_period(period), self.workers, depends_on_workers=True)
+        return self.step(period) / efficiency.median if efficiency else math.inf
+
+    def best_period(self) -> int:
+        """Return the period with which TUNABLE_SPEC reaches a loss soonest."""
+        return best(_Period(each, self.time_to_loss(each)) for each in range(PERIODS[0], PERIODS[-1] + 1)).period
 
 
 def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:

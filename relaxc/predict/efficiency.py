@@ -53,10 +53,13 @@ class Basis(NamedTuple):
     most_steps: int
     fewest_workers: int
     most_workers: int
+    is_relative: bool = False
+    """Whether the tasks give only the ratio to the default period, which is interpolated between PERIODS."""
 
     def __str__(self) -> str:
         steps, workers = _range(self.fewest_steps, self.most_steps), _range(self.fewest_workers, self.most_workers)
-        return f"{self.tasks} tasks of {steps} steps with {workers} workers"
+        relative = ", as an estimate from the ratios between periods" if self.is_relative else ""
+        return f"{self.tasks} tasks of {steps} steps with {workers} workers{relative}"
 
 
 def _range(low: int, high: int) -> str:
@@ -165,7 +168,7 @@ def _for_period(period: int, workers: int) -> Efficiency | None:
     if kept is None or usual is None or not PERIODS[0] <= period <= PERIODS[-1]:
         return None
     figures = usual.median * kept.median, usual.low * kept.low, usual.high * kept.high
-    return Efficiency(*figures, kept.basis, is_extrapolated=workers > WORKERS)
+    return Efficiency(*figures, kept.basis and kept.basis._replace(is_relative=True), is_extrapolated=workers > WORKERS)
 
 
 def _rows_of(name: str) -> list[Measurement]:

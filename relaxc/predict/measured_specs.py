@@ -14,7 +14,7 @@ from relaxc.predict.efficiency import ALONE, TUNABLE_SPEC, period_in, with_perio
 def name_of(spec: Spec) -> str:
     """Return the name of the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
     names = dict.fromkeys(row.spec for row in efficiency.shipped() if row.spec != ALONE and not period_in(row.spec))
-    if (period := spec.settings.get("period", "").strip()).isdecimal():
+    if isinstance(period := dict(spec.params).get("period"), int | float):
         names[with_period(int(period))] = None
     wanted = [(use.selector, _computation(use)) for use in spec.uses]
     return next((name for name in names if efficiency.all_measured(name) and _computation_of(name) == wanted), "")

@@ -105,3 +105,22 @@ def test_an_entry_keeps_its_blocks_and_lists(code: str, capsys: pytest.CaptureFi
     assert status(["explain", code]) == 0
     text = capsys.readouterr().out
     assert "```" not in text and not re.search(r"[.:] - \w", text) and text.count("\n\n") > 3
+
+
+@pytest.mark.parametrize(
+    ("spec", "setting", "text"),
+    [
+        ("relax with late_signz", "period=8", "`late_signs`"),
+        ("relax gradient { delay = 1 }", "delay=2", "`gradients`"),
+        ("low_rank", "rank=8", "did you mean `r`?"),
+    ],
+)
+def test_a_wrong_name_gets_one_error(spec: str, setting: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["check", spec, "--set", setting]) == 1
+    said = capsys.readouterr().err
+    assert said.count("error[") == 1 and text in said
+
+
+def test_settings_must_be_a_dictionary() -> None:
+    with pytest.raises(TypeError, match="settings must be a dictionary"):
+        relaxc.compile("late_signs", settings="period=16")

@@ -71,6 +71,11 @@ def test_the_summary_of_a_run_that_waits_names_a_longer_period() -> None:
     assert int(re.search(r"`--set period=(\d+)` may reach a loss sooner", run("--spec late_signs", "48", "16"))[1]) > 4
 
 
+def test_the_summary_names_no_period_if_each_step_would_still_wait_for_the_latency() -> None:
+    log = run("--spec late_signs", "40", "40", link="100Mbps, 60ms")
+    assert "limited by the network" in log and "--set period" not in log
+
+
 def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
     assert "--set period" not in run("--spec late_signs", "10", "2", link="100Mbps")
     assert "the plan resumes" in run("--spec late_signs --set period=4", "10", "2", "resume", link="100Mbps")

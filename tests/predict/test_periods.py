@@ -2,12 +2,15 @@
 
 import re
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
+from folders import ROOT
 from sample_plans import profile_of
 
 from relaxc.cli.main import status
-from relaxc.predict.cost_model import best_period
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.cost_model import LocalSteps
 from relaxc.predict.efficiency import PERIODS, for_workers, shipped, with_period
 
 
@@ -28,16 +31,27 @@ def test_each_period_has_run_on_four_tasks_of_which_one_has_a_vocabulary() -> No
         assert len(tasks) >= 4 and "vocabulary" in tasks
 
 
+def matrices(count: int) -> list[Parameter]:
+    return [Parameter(n, f"p{n}", (64, 64), "f32") for n in range(count)]
+
+
 @pytest.mark.parametrize(
     ("transfer", "latency", "periods"), [(1, 0, [4]), (12, 0, [11, 12]), (1e6, 0, range(28, 33)), (1, 5, [4])]
 )
 def test_the_best_period_just_hides_the_transfer(transfer: float, latency: float, periods: list[int]) -> None:
-    assert best_period(1.0, transfer, latency, 4) in periods
+    assert LocalSteps(1.0, transfer, latency, matrices(50), 4).best_period() in periods
 
 
-def test_explain_shows_the_efficiency_of_the_period(capsys: pytest.CaptureFixture[str]) -> None:
-    assert status(["explain", "late_signs", "--set", "period=12"]) == 0
-    assert f"statistical efficiency: {efficiency(12):.2f} " in capsys.readouterr().out
+def test_a_model_with_few_matrices_waits_for_the_latency_less_often_with_a_longer_period() -> None:
+    assert LocalSteps(0.005, 0.02, 0.05, matrices(6), 2).best_period() > 24
+
+
+def test_explain_shows_the_efficiency_of_the_period(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    edited = tmp_path / "mine.relax"
+    edited.write_text((ROOT / "specs/late_signs.relax").read_text().replace("param period = 4", "param period = 12"))
+    for arguments in (["late_signs", "--set", "period=12"], ["late_signs", "--set", "period=12.0"], [str(edited)]):
+        assert status(["explain", *arguments]) == 0
+        assert re.search(rf"statistical efficiency: {efficiency(12):.2f} .* as an estimate", capsys.readouterr().out)
     assert status(["explain", "late_signs", "--set", "period=64"]) == 0
     assert "statistical efficiency: not measured" in capsys.readouterr().out
 

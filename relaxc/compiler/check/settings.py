@@ -16,28 +16,33 @@ def with_clauses(file: tree.File, settings: Mapping[str, str], report: Collector
     """Return the file with a clause for each setting that names no param. Report unknown names."""
     params = [item.name for item in file.items if isinstance(item, tree.Param)]
     keys = [_keys_of(item, file) if isinstance(item, tree.Relax) else () for item in file.items]
-    known = list(dict.fromkeys([*params, *(key for of_item in keys for key in of_item)]))
+    known = list(dict.fromkeys([*params, *(key for of_item in keys for key in of_item or ())]))
     items = list(file.items)
     for name, text in settings.items():
         key_span = Span(Source(SET, f"{name}={text}"), 0, len(name))
         if name not in known:
-            _report_unknown(name, key_span, known, report)
+            if None not in keys:  # Otherwise the misspelled statement gets the error.
+                _report_unknown(name, key_span, known, report)
         elif name not in params and (value := parse_setting(name, text, report)) is not None:
             clause = tree.Clause(replace(value.span, start=0), name, replace(key_span, source=value.span.source), value)
             for index, item in enumerate(items):
-                if isinstance(item, tree.Relax) and name in keys[index]:
+                if isinstance(item, tree.Relax) and name in (keys[index] or ()):
                     items[index] = _with_clause(item, clause)
     return replace(file, items=tuple(items))
 
 
-def _keys_of(item: tree.Relax, file: tree.File) -> Sequence[str]:
-    """Return the keys that a statement accepts. For bare clauses, these are the keys of all built-in statements."""
+def _keys_of(item: tree.Relax, file: tree.File) -> Sequence[str] | None:
+    """Return the keys that a statement accepts, or None if it names no known quantity or algorithm.
+
+    For bare clauses, these are the keys of all built-in statements.
+    """
     if item.algorithm is None:
         quantities = PREFERENCE if item.is_bare else [item.quantity]
-        return [key for name, builtin in BUILTIN_STATEMENTS.items() if name in quantities for key in builtin.names]
+        builtins = [builtin for name, builtin in BUILTIN_STATEMENTS.items() if name in quantities]
+        return [key for builtin in builtins for key in builtin.names] or None
     definitions = (*file.items, *(library.spec(item.algorithm) or file).items)
     algorithm = next((a for a in definitions if isinstance(a, tree.Algorithm) and a.name == item.algorithm), None)
-    return [parameter.name for parameter in algorithm.parameters] if algorithm else ()
+    return [parameter.name for parameter in algorithm.parameters] if algorithm else None
 
 
 def _with_clause(item: tree.Relax, new: tree.Clause) -> tree.Relax:
