@@ -22,6 +22,8 @@ from benchmarks.end_to_end.baselines.settings import (
     POST_LOCAL,
     RANKS,
     SEEDS,
+    SLOWEST_CLUSTER,
+    SLOWEST_SPECS,
     STEPS,
     TEST_TASK,
     TORCHFT,
@@ -172,6 +174,14 @@ def test_the_plans_of_relaxc_are_the_plans_that_predict_ranks_first(network: Net
     ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
     assert ranking.autotuned.spec == network.default
     assert best([ranking.plans[each.spec] for each in LOCAL_STEPS]).spec == network.named
+
+
+@pytest.mark.slow
+def test_the_period_on_the_slowest_link_is_the_one_that_predict_advises() -> None:
+    cluster = SLOWEST_CLUSTER
+    link = network_from_rates(1e6 * cluster.mbit, latency=0.025)
+    ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
+    assert ranking.plans["late_signs"].spec == SLOWEST_SPECS[-1]
 
 
 @pytest.mark.slow

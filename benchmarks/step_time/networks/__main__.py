@@ -1,4 +1,4 @@
 from benchmarks.support.command import main
 
 if __name__ == "__main__":
-    main("step_time.networks", "long_links", "sharded_step_time", "start_time")
+    main("step_time.networks", "long_links", "sharded_step_time")
