@@ -70,7 +70,7 @@ def test_one_further_line_names_much_faster_local_steps(pool: Pool) -> None:
 
 
 def test_the_advice_has_the_efficiency_for_the_workers_of_the_run(pool: Pool) -> None:
-    *_, advice = pool.run(lines_of_a_run, 2, "ab", 10 * SLOW_LINK, "measured efficiencies")[0]
+    *_, advice = pool.run(lines_of_a_run, 2, "ab", 5 * SLOW_LINK, "measured efficiencies")[0]
     assert re.fullmatch(SUGGESTION, advice) and advice.endswith("with 2 workers")
 
 

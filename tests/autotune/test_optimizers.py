@@ -77,5 +77,5 @@ def test_a_named_spec_ignores_the_name_of_the_optimizer(pool: Pool) -> None:
 
 
 def test_the_guide_has_the_names() -> None:
-    (sentence,) = re.findall("whose name contains (.*?), in any case", (ROOT / "docs/how-to/run.md").read_text())
+    (sentence,) = re.findall(r"name that contains (.*?) \(case-insensitive", (ROOT / "docs/how-to/run.md").read_text())
     assert tuple(re.findall(r"`(\w+)`", sentence)) == MATRIX_OPTIMIZERS

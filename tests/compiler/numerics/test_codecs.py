@@ -199,9 +199,9 @@ def test_natural_is_unbiased():
     assert abs(drawn.mean() - 1.25) < 5 * np.sqrt(0.25 * 0.75 / drawn.size)
 
 
-def test_natural_keeps_values_that_are_not_finite():
-    x = np.array([np.nan, np.inf, -np.inf, 3.4e38], np.float32)
-    assert np.isfinite(through(codecs.natural(), x)).tolist() == [False, False, False, True]
+def test_natural_keeps_values_that_are_not_finite_and_overflows_above_its_largest_power():
+    x = np.array([np.nan, np.inf, -np.inf, 3.4e38, 2.0**127], np.float32)
+    assert np.isfinite(through(codecs.natural(), x)).tolist() == [False, False, False, False, True]
 
 
 @pytest.mark.parametrize("bits", [1, 4, 8])
