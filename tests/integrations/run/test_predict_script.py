@@ -53,7 +53,7 @@ def with_zero(habits: str, code: int = 0) -> str:
 
 def commands_of(output: str) -> list[str]:
     """Return the options of each command that the output advises."""
-    return [options.strip() for options in re.findall(r" relaxc run((?: --\w+ \w+)*) -- COMMAND", output)]
+    return [options.strip() for options in re.findall(r" relaxc run((?: --\w+ [\w=]+)*) -- COMMAND", output)]
 
 
 def step_of_torch(output: str) -> float:
