@@ -1,5 +1,6 @@
 """Options of the whole suite."""
 
+import atexit
 import gc
 import os
 import re
@@ -75,6 +76,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_unconfigure() -> None:
     gc.unfreeze()  # The bindings of triton would report its frozen objects as leaks.
+    atexit.unregister(gc.freeze)  # see sitecustomize.py
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
