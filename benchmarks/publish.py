@@ -5,9 +5,8 @@ Each folder of benchmarks/ that has result files also has a module `report` with
 - `TEXTS` maps a name to a function that returns Markdown. The text replaces the lines between
   `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
   a subfolder has a dot, as in `papers.bagua`.
-- `SOURCES` maps the name of a text or a plot to its result files. Each table needs an entry. A line below the text
-  links to these files, and names the versions that they measured.
-  If a spec has changed since its runs, the text or the plot says so.
+- `SOURCES` maps the name of a text to the runs that it uses. Each table needs an entry. A line below the text links
+  to their files, and names their versions.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -20,7 +19,8 @@ from pathlib import Path
 from types import ModuleType
 
 from benchmarks.support import plots
-from benchmarks.support.results import Results, outdated_note
+from benchmarks.support.results import Results, Row
+from relaxc.predict.efficiency import ALONE, DDP
 
 ROOT = Path(__file__).resolve().parent.parent
 IMAGES = ROOT / "docs" / "images"
@@ -42,12 +42,18 @@ def documents() -> list[Path]:
     return sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 
 
+def has_spec(row: Row) -> bool:
+    """Whether a run measures relaxc. The runs of DDP and of other libraries don't depend on its version."""
+    return "fingerprints" in row or row.get("spec", DDP) not in (DDP, "DDP", ALONE)
+
+
 def links_to(sources: Sequence[Results], document: Path) -> str:
-    """Return the line that links from a document to result files, and names their versions and changed specs."""
-    links = (f"[{each.path.name}]({os.path.relpath(each.path, document.parent)})" for each in sources)
-    versions = {tuple(map(int, row["version"].split("."))) for each in sources for row in each.rows()}
+    """Return the line that links from a document to result files, and names the versions of their runs."""
+    links = dict.fromkeys(f"[{each.path.name}]({os.path.relpath(each.path, document.parent)})" for each in sources)
+    rows = [row for each in sources for row in each.rows()]
+    versions = {tuple(map(int, row["version"].split("."))) for row in list(filter(has_spec, rows)) or rows}
     span = " to ".join(".".join(map(str, each)) for each in dict.fromkeys([min(versions), max(versions)]))
-    return f"*Results: {', '.join(links)}, of relaxc {span}.* {outdated_note(sources)}".rstrip()
+    return f"*Results: {', '.join(links)}, of relaxc {span}.*"
 
 
 def with_results(document: Path, selected: Sequence[str]) -> str:
@@ -72,7 +78,7 @@ def publish(*selected: str) -> None:
             path.write_text(new)
     for folder in selected:
         for name, draw in report(folder).PLOTS.items():
-            plots.save(draw, IMAGES / f"{name}.svg", report(folder).SOURCES.get(name, ()))
+            plots.save(draw, IMAGES / f"{name}.svg")
 
 
 if __name__ == "__main__":

@@ -97,6 +97,5 @@ SOURCES = {
     "large_runs": [LARGE_RUN],
     "swarm_losses": [PAIRINGS],
     "members": [MEMBERS],
-    "cost_of_a_rank": [RANKS],
 }
 PLOTS = {"cost_of_a_rank": cost_of_a_rank}

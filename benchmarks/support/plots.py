@@ -1,12 +1,10 @@
 """The common style of all plots."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
-
-from benchmarks.support.results import Results, outdated_note
 
 RELAXC, BASELINE, OTHER = "#0b6bcb", "#4a4f57", "#a9b0ba"
 """The colours of a plan of relaxc, of DDP, and of other libraries."""
@@ -30,15 +28,10 @@ STYLE = {
 }
 
 
-def save(draw: Callable[[Figure], None], path: Path, sources: Sequence[Results] = ()) -> None:
-    """Call `draw` with an empty figure, and write the figure to `path`, whose suffix selects the format.
-
-    `sources` are the plot's result files. A line below the plot names the specs that have changed since these runs.
-    """
+def save(draw: Callable[[Figure], None], path: Path) -> None:
+    """Call `draw` with an empty figure, and write the figure to `path`, whose suffix selects the format."""
     with mpl.rc_context(STYLE):
         figure = Figure()
         draw(figure)
-        if note := outdated_note(sources):
-            figure.text(0.5, -0.01, note.replace("`", ""), ha="center", va="top", style="italic")
         metadata = {"Date": None, "Creator": None} if path.suffix == ".svg" else None
-        figure.savefig(path, dpi=130, metadata=metadata, bbox_inches="tight" if note else None)
+        figure.savefig(path, dpi=130, metadata=metadata)

@@ -3,8 +3,8 @@
 import argparse
 import json
 import subprocess
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,8 @@ class Results:
     """
 
     path: Path
+    among: Mapping[str, Collection[object]] = field(default_factory=dict)
+    """Hides the runs with other values of these settings. A report thus names the runs that a table uses."""
 
     @classmethod
     def beside(cls, script: str) -> Results:
@@ -64,8 +66,8 @@ class Results:
     def rows(self, **settings: object) -> list[Row]:
         """Return the saved runs that have these settings, in the order in which they were measured."""
         lines = self.path.read_text().splitlines() if self.path.exists() else []
-        rows = [json.loads(line) for line in lines]
-        return [row for row in rows if all(row.get(name) == value for name, value in settings.items())]
+        wanted = {**self.among, **{name: [value] for name, value in settings.items()}}
+        return [row for row in map(json.loads, lines) if all(row.get(name) in wanted[name] for name in wanted)]
 
     def one(self, **settings: object) -> Row:
         """Return the saved run with these settings. Raises LookupError unless there is exactly one."""
@@ -98,13 +100,6 @@ class Results:
     def replace(self, rows: list[Row]) -> None:
         """Save these runs in place of all saved runs."""
         self.path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-
-
-def outdated_note(sources: Iterable[Results]) -> str:
-    """Return a sentence that names the specs which have changed since their runs, or else an empty string."""
-    saved = (pair for results in sources for row in results.rows() for pair in row.get("fingerprints", {}).items())
-    changed = sorted({f"`{spec}`" for spec, value in saved if value != fingerprint(spec)})
-    return f"Measured with an earlier version of {', '.join(changed)}." if changed else ""
 
 
 def parse_arguments(parser: argparse.ArgumentParser, *files: Results) -> argparse.Namespace:

@@ -39,4 +39,4 @@ def save_all() -> None:
     # The margin keeps the texts away from the edge of the white background, which shows on a dark page.
     with rc_context({"figure.constrained_layout.w_pad": 0.1, "figure.constrained_layout.h_pad": 0.06}):
         for name, draw in FIGURES.items():
-            plots.save(draw, FOLDER / f"{name}.svg", [watched_run.RESULTS] if draw is draw_metrics else [])
+            plots.save(draw, FOLDER / f"{name}.svg")

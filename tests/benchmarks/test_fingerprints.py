@@ -1,16 +1,67 @@
-"""A result knows the specs that it was measured with, and its tables and plots say if they have changed."""
+"""A result knows the specs that it was measured with, and no page shows a stale one without its version."""
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from folders import ROOT
 
 from benchmarks import publish
+from benchmarks.convergence import other_specs, periods
+from benchmarks.convergence.results import RESULTS, SavedRuns
+from benchmarks.convergence.tasks import TASKS, Task
+from benchmarks.convergence.training import Run
+from benchmarks.end_to_end.baselines.settings import RELAXC_RESULTS
 from benchmarks.support import identity
 from benchmarks.support.identity import AUTOMATIC, fingerprint
-from benchmarks.support.results import Results
+from benchmarks.support.results import Results, Row
+from docs.generate import watched_run
+
+OF_THEIR_OWN_VERSION = ("end_to_end/fine_tuning", "fault_tolerance", "scale")
+"""The studies that are not repeated after a change of a spec. Their tables name the version that they measured."""
+RESULT_FILES = [*sorted((ROOT / "benchmarks").rglob("*.jsonl")), watched_run.RESULTS.path]
+
+
+def stale_rows(results: Results) -> list[Row]:
+    return [row for row in results.rows() if any(fingerprint(s) != f for s, f in row.get("fingerprints", {}).items())]
+
+
+def test_no_run_is_stale_unless_its_study_names_its_own_version() -> None:
+    kept = [ROOT / "benchmarks" / folder for folder in OF_THEIR_OWN_VERSION]
+    current = [path for path in RESULT_FILES if not any(map(path.is_relative_to, kept))]
+    assert not [path for path in current if stale_rows(Results(path))], "run `make bench bench-gpu`"
+
+
+@pytest.mark.parametrize(
+    ("path", "tasks"),
+    [(RESULTS.path, TASKS.values()), (RELAXC_RESULTS.path, TASKS.values()), (periods.RESULTS, periods.PERIOD_TASKS)],
+    ids=["convergence", "baselines", "periods"],
+)
+def test_no_step_count_is_stale(path: Path, tasks: Iterable[Task]) -> None:
+    saved, by_name = SavedRuns(path, minutes=0), {task.name: task for task in tasks}
+    for row in filter(publish.has_spec, Results(path).rows()):
+        task = replace(by_name[row["task"]], steps=row["steps"], rate=row["rate"], on_workers=row["on_workers"])
+        assert Run(task, row["spec"], row["seed"]) in saved, f"delete this line, and repeat its run: {row}"
+
+
+def test_no_run_of_the_other_specs_is_stale() -> None:
+    assert not list(filter(other_specs.is_outdated, other_specs.RESULTS.rows()))
+
+
+def test_no_page_marks_a_figure_as_outdated() -> None:
+    for path in (*publish.documents(), *publish.IMAGES.rglob("*.svg")):
+        assert not re.search("†|earlier version of", path.read_text()), path
+
+
+def test_a_table_names_the_versions_of_the_runs_with_a_spec_that_it_uses(tmp_path: Path) -> None:
+    runs = [("a", "allreduce", "0.3.0"), ("a", "bf16", "0.9.0"), ("a", "two_bits", "0.12.0"), ("b", "bf16", "0.4.0")]
+    Results(path := tmp_path / "r.jsonl").replace(
+        [dict(zip(("task", "spec", "version"), r, strict=True)) for r in runs]
+    )
+    line = publish.links_to([Results(path, {"task": ["a"]})], tmp_path / "page.md")
+    assert line == "*Results: [r.jsonl](r.jsonl), of relaxc 0.9.0 to 0.12.0.*"
 
 
 @pytest.fixture
@@ -26,15 +77,10 @@ def write_spec(tmp_path: Path) -> Callable[[str], str]:
     return write
 
 
-def test_a_table_and_a_plot_name_a_changed_spec_until_it_is_measured_again(
-    write_spec: Callable[[str], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_run_is_stale_after_a_change_of_its_spec_until_it_is_measured_again(
+    write_spec: Callable[[str], str], tmp_path: Path
 ) -> None:
-    results, page = Results(tmp_path / "results.jsonl"), tmp_path / "page.md"
-    page.write_text("<!-- results: folder.steps -->\n<!-- end -->")
-    report = SimpleNamespace(TEXTS={"steps": str}, PLOTS={"steps": lambda _: None}, SOURCES={"steps": [results]})
-    monkeypatch.setattr(publish, "report", lambda _: report)
-    monkeypatch.setattr(publish, "documents", lambda: [page])
-    monkeypatch.setattr(publish, "IMAGES", tmp_path)
+    results = Results(tmp_path / "results.jsonl")
     spec = write_spec("compress = 4bit")
 
     def measure(seconds: int) -> list[int]:
@@ -42,19 +88,14 @@ def test_a_table_and_a_plot_name_a_changed_spec_until_it_is_measured_again(
             results.measure(lambda: {"seconds": seconds}, each, spec=each)
         return [row["seconds"] for row in results.rows()]
 
-    def notes() -> int:
-        publish.publish("folder")
-        text = page.read_text() + (tmp_path / "steps.svg").read_text()
-        return text.replace("`", "").count(f"Measured with an earlier version of {spec}.")
-
     assert measure(1) == [1, 1]
     write_spec("# Only the text differs.\nrelax gradients { compress = 4bit }")
-    assert notes() == 0 and measure(2) == [1, 1]
+    assert not stale_rows(results) and measure(2) == [1, 1]
     write_spec("compress = 3bit")
     with pytest.raises(ZeroDivisionError):  # A failed run keeps the saved one.
         results.measure(lambda: {"seconds": 1 / 0}, spec, spec=spec)
-    assert notes() == 2
-    assert measure(3) == [3, 1] and notes() == 0
+    assert [row["spec"] for row in stale_rows(results)] == [spec]
+    assert measure(3) == [3, 1] and not stale_rows(results)
 
 
 def test_a_fingerprint_covers_the_body_of_an_imported_algorithm() -> None:
@@ -74,13 +115,11 @@ def test_the_fingerprint_of_automatic_mode_covers_its_candidates(monkeypatch: py
 
 
 @pytest.mark.slow
-def test_each_text_and_plot_names_its_result_files() -> None:
-    """Without its result files, a text or a plot can't say that a spec has changed."""
+def test_each_text_names_its_result_files() -> None:
+    """Without its result files, a text can't name the version that it measured."""
     without_fingerprints = ("convergence", "end_to_end.fine_tuning", "papers.")
     reports = {each: publish.report(each) for each in publish.folders() if not each.startswith(without_fingerprints)}
     unnamed = {
-        f"{folder}.{name}"
-        for folder, report in reports.items()
-        for name in {*report.TEXTS, *report.PLOTS} - report.SOURCES.keys()
+        f"{folder}.{name}" for folder, report in reports.items() for name in report.TEXTS.keys() - report.SOURCES.keys()
     }
     assert unnamed == {"scale.highlight"}  # It gives only the sizes of runs.

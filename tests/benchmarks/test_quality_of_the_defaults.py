@@ -6,19 +6,12 @@ import pytest
 
 from benchmarks.convergence.efficiency import efficiency, fraction_of_bytes, saved_efficiencies
 from benchmarks.convergence.results import SavedRuns
-from benchmarks.convergence.specs import DEFAULT
-from benchmarks.convergence.tasks import ORDINARY, SMALL, STRESS_TESTS, UNEVEN, Task
+from benchmarks.convergence.tasks import ORDINARY, SMALL, UNEVEN, Task
 
 
 @pytest.fixture(scope="module")
 def saved() -> SavedRuns:
     return SavedRuns(minutes=0)
-
-
-@pytest.mark.parametrize("spec", [*DEFAULT, "late_updates"])
-def test_the_tasks_of_the_targets_have_runs_of_the_current_spec(saved: SavedRuns, spec: str) -> None:
-    tasks = ORDINARY if spec in DEFAULT else SMALL
-    assert not saved.mark(spec, (*tasks, *STRESS_TESTS)), "run `make bench-convergence`"
 
 
 @pytest.mark.parametrize("task", UNEVEN, ids=lambda task: task.name)

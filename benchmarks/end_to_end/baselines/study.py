@@ -29,7 +29,6 @@ from benchmarks.end_to_end.baselines.settings import (
     TIMES,
     TUNING_TASK,
     WIDE_TASK,
-    WIDE_TASKS,
     Library,
     Network,
     Setting,
@@ -170,15 +169,6 @@ class Study:
         else:
             loss = POWERSGD_RESULTS.one(task=task.name, rank=setting.rank)["loss"]
         return normalized_count(loss, task, SEEDS[0], self._convergence_runs)
-
-    def earlier_specs(self) -> list[str]:
-        """Return the specs whose step counts come from runs of an earlier version."""
-        tested = {spec for network in NETWORKS for spec in (network.default, network.named)}
-        wide = [TASKS[name] for name in WIDE_TASKS]
-        return [
-            *(spec for spec in sorted(tested) if self._relaxc_runs.mark(spec, [self.test_task])),
-            *(spec for spec in [LOW_RANK_SPEC] if self._convergence_runs.mark(spec, wide)),
-        ]
 
     def counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
         return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)

@@ -53,7 +53,7 @@ def lowest_loss(run: Run) -> float:
 
 def _outcome(run: Run) -> str:
     text = f"{seconds(run):.1f} s" if math.isfinite(seconds(run)) else f"not reached ({lowest_loss(run):.3f})"
-    return text + (" †" if result(run)["sleep"] < LEAST_SLEEP else "")
+    return text + (" (busy cores)" if result(run)["sleep"] < LEAST_SLEEP else "")
 
 
 def _name(algorithm: str) -> str:
@@ -126,7 +126,7 @@ def load() -> str:
         f"None of the {len(rows)} runs kept more than "
         f"{max(row['cores'] for row in rows):.1f} cores busy on average.\nIn {len(rows) - marked} runs the workers had "
         f"at least {100 * LEAST_SLEEP:.0f} % of the padded time left for sleep."
-        + (f" The other {marked} runs are marked with †:\nthe cores may have slowed their exchanges." if marked else "")
+        + (f" In the other {marked} runs, busy cores may have slowed the exchanges." if marked else "")
     )
 
 
