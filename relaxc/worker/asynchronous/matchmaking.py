@@ -50,7 +50,8 @@ POLL_BACKOFF = 1.25
 URGENT_POLL_INTERVAL = 0.005
 """Seconds between two polls while training waits for the result."""
 SAMPLED_CANDIDATES = 4
-"""A request for any ready peer draws at most this many random candidates in one poll."""
+"""A request for any ready peer draws at most this many random candidates in one poll. A queue would cost less, but
+workers that always arrive in the same order would always get the same peers."""
 IDLE = "idle"
 
 
