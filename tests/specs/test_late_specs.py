@@ -8,13 +8,16 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from folders import ROOT
 from pool import Pool
 from same_members import end_view, same_members
 
 import relaxc
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1
-UNWEIGHTED = "relax with late_updates { refresh = 1e9 }"
+ALGORITHM = (ROOT / "specs" / "late_updates.relax").read_text().partition("\nparam ")[0]
+UNWEIGHTED = ALGORITHM.replace("own + emphasis *", "own + 0 * emphasis *") + "\nrelax with late_updates"
+"""The spec without its weighting, and without its statement for a vocabulary."""
 OPTIMIZERS = {
     "AdamW": partial(torch.optim.AdamW, lr=RATE, weight_decay=DECAY),
     "SGD": partial(torch.optim.SGD, lr=RATE, momentum=0.75, weight_decay=DECAY / 4),  # the same effective decay

@@ -3,6 +3,7 @@
 import gc
 import importlib
 import os
+import sys
 
 from relaxc.build.cache import fingerprint
 from relaxc.build.compiler import OPTIMIZE
@@ -22,6 +23,7 @@ MODULES = (
     "torch.distributed.optim",
 )
 
+sys.modules["triton"] = None  # No test needs it, and at exit its bindings would report frozen objects as leaks.
 for module in MODULES:
     importlib.import_module(module)
 fingerprint()

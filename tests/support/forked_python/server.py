@@ -25,6 +25,7 @@ PATCHED_MODULES = ("relaxc.integrations.ddp.models", "relaxc.integrations.autotu
 
 
 def preload(modules: list[str]) -> None:
+    sys.modules["triton"] = None  # as in preloaded.py
     for module in (*TORCH_MODULES, *modules):
         importlib.import_module(module)
     if "relaxc.integrations.run.patch_ddp" in sys.modules:

@@ -60,7 +60,7 @@ def skip_operator_cleanup():
     """Skip torch's operator cleanup at exit. The cleanup takes longer than most workers spend training."""
     for finalizer, entry in list(weakref.finalize._registry.items()):
         if getattr(entry.func, "__module__", None) == "torch.library":
-            finalizer.atexit = False
+            finalizer.detach()
 
 
 def make_model():
