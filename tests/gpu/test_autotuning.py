@@ -296,7 +296,7 @@ def with_late_rank(rank: int, _workers: int) -> list[torch.Tensor]:
     device = gpu.use_nccl()
     with simulated_link("ab", SLOW, computing={"four_bits": 2 * SLOW}) as link:
         training, plans = Training(ddp(loops.mlp(), device), device), []
-        for _ in range(16):
+        for _ in range(22):  # The trial takes 13 steps.
             time.sleep(0.4 if rank == 0 else 0)
             torch.cuda.synchronize()
             training.launch()

@@ -94,7 +94,7 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
     relaxed = plan_of(spec, SHAPES).attach(model, optimizer)
     given = [gradient(rank, 0, p, n) for n, p in enumerate(model.values())]
     try:
-        for mode in ("default", "error"):  # The first step binds the calls.
+        for mode in ("default", "default", "error"):  # The first two steps bind the calls, and measure the norms.
             torch.cuda.set_sync_debug_mode(mode)
             torch.autograd.backward(list(model.values()), given)
             optimizer.step()
@@ -105,7 +105,7 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["low_rank", "own update"])
-def test_a_step_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
+def test_a_step_that_measures_no_norms_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
     """torch raises an error if the CPU waits."""
     gpu.needs_devices(2)
     pool.run(without_a_wait, 2, MATRIX_SPECS.get(name, name))

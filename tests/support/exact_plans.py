@@ -9,7 +9,7 @@ import loops
 from waiting import HANG
 
 from relaxc.attach.ddp_hook import DdpHook
-from relaxc.autotune.check import WatchedWorker
+from relaxc.autotune.check import FiniteCheckWorker
 from relaxc.autotune.model import AutotunedModel
 from relaxc.autotune.tuner import Autotuner
 from relaxc.base.run_environment import SPEC
@@ -30,7 +30,7 @@ def served_by_plans() -> Iterator[list[bool]]:
     wait = DdpHook._wait
 
     def record_and_wait(hook: DdpHook) -> None:
-        served.append(isinstance(hook.worker, Worker | WatchedWorker))
+        served.append(isinstance(hook.worker, Worker | FiniteCheckWorker))
         wait(hook)
 
     with patch.object(Autotuner, "_update", _switch_to_exact_plan), patch.object(DdpHook, "_wait", record_and_wait):
@@ -43,4 +43,4 @@ def _switch_to_exact_plan(_autotuner: Autotuner, model: AutotunedModel) -> None:
         model.connect(EXACT, loops.plan(EXACT.spec), HANG)
         model.agreed.add(EXACT)
         model.switch(EXACT)
-        assert isinstance(model.adapter.worker, Worker | WatchedWorker), model.failure_of(EXACT)
+        assert isinstance(model.adapter.worker, Worker | FiniteCheckWorker), model.failure_of(EXACT)

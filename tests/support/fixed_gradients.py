@@ -82,6 +82,7 @@ def train(
         optimizer.step()
         found.append(b"".join(p.detach().cpu().numpy().tobytes() for p in model.values()))
     state = relaxed.state_dict()
-    found.append(b"".join(v.cpu().numpy().tobytes() for _, v in sorted(state.items()) if isinstance(v, torch.Tensor)))
+    tensors = (v.cpu().flatten() for _, v in sorted(state.items()) if isinstance(v, torch.Tensor))
+    found.append(b"".join(tensor.view(torch.uint8).numpy().tobytes() for tensor in tensors))
     relaxed.detach()
     return found
