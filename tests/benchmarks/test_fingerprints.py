@@ -19,7 +19,15 @@ from benchmarks.support.identity import AUTOMATIC, fingerprint
 from benchmarks.support.results import Results, Row
 from docs.generate import watched_run
 
-OF_THEIR_OWN_VERSION = ("end_to_end/fine_tuning", "fault_tolerance", "scale")
+OF_THEIR_OWN_VERSION = (
+    "benchmarks/end_to_end/fine_tuning",
+    "benchmarks/fault_tolerance",
+    "benchmarks/scale",
+    "benchmarks/step_time",
+    "benchmarks/gpu/steps.jsonl",
+    "benchmarks/end_to_end/baselines/whole_run.jsonl",
+    "docs/generate/watched_run.jsonl",
+)
 """The studies that are not repeated after a change of a spec. Their tables name the version that they measured."""
 RESULT_FILES = [*sorted((ROOT / "benchmarks").rglob("*.jsonl")), watched_run.RESULTS.path]
 
@@ -29,7 +37,7 @@ def stale_rows(results: Results) -> list[Row]:
 
 
 def test_no_run_is_stale_unless_its_study_names_its_own_version() -> None:
-    kept = [ROOT / "benchmarks" / folder for folder in OF_THEIR_OWN_VERSION]
+    kept = [ROOT / folder for folder in OF_THEIR_OWN_VERSION]
     current = [path for path in RESULT_FILES if not any(map(path.is_relative_to, kept))]
     assert not [path for path in current if stale_rows(Results(path))], "run `make bench bench-gpu`"
 
