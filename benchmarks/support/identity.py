@@ -17,8 +17,10 @@ from relaxc.compiler.ir.program import (
     Program,
     Statement,
     expressions,
+    flattened,
     subexpressions,
 )
+from relaxc.plan.random_numbers import stagger_offset
 from relaxc.plan.routes import route_for
 from relaxc.plan.topology.registry import rows
 from relaxc.predict.cost_model import CANDIDATES
@@ -54,7 +56,7 @@ def program_of(name: str) -> Program:
 
 @cache
 def identity(text: str, workers: int) -> str:
-    """Return a text with all that a result depends on: the program, its codecs, and the weighted neighbours.
+    """Return a text with all that a result depends on: the program, its codecs, the neighbours and the turns.
 
     It names no class or field of relaxc, so that results stay valid when these are renamed.
     """
@@ -68,6 +70,8 @@ def identity(text: str, workers: int) -> str:
     printed = print_program(program)
     if workers > 2:  # the route and the feedback that `auto` stands for
         printed = printed.replace("route = auto", "route = all").replace("feedback = auto", "feedback = both")
+    if any(isinstance(s, Every) and s.how == "staggered" for b in program.bodies for s in flattened(b.statements)):
+        printed += str([stagger_offset(before, total=8, period=4) for before in range(8)])
     return f"{printed}{values_of(tuple(codecs))}{neighbours}"
 
 

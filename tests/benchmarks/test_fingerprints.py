@@ -19,15 +19,7 @@ from benchmarks.support.identity import AUTOMATIC, fingerprint
 from benchmarks.support.results import Results, Row
 from docs.generate import watched_run
 
-OF_THEIR_OWN_VERSION = (
-    "benchmarks/end_to_end/fine_tuning",
-    "benchmarks/fault_tolerance",
-    "benchmarks/scale",
-    "benchmarks/step_time",
-    "benchmarks/gpu/steps.jsonl",
-    "benchmarks/end_to_end/baselines/whole_run.jsonl",
-    "docs/generate/watched_run.jsonl",
-)
+OF_THEIR_OWN_VERSION = ("end_to_end/fine_tuning", "fault_tolerance", "scale")
 """The studies that are not repeated after a change of a spec. Their tables name the version that they measured."""
 RESULT_FILES = [*sorted((ROOT / "benchmarks").rglob("*.jsonl")), watched_run.RESULTS.path]
 
@@ -37,7 +29,7 @@ def stale_rows(results: Results) -> list[Row]:
 
 
 def test_no_run_is_stale_unless_its_study_names_its_own_version() -> None:
-    kept = [ROOT / folder for folder in OF_THEIR_OWN_VERSION]
+    kept = [ROOT / "benchmarks" / folder for folder in OF_THEIR_OWN_VERSION]
     current = [path for path in RESULT_FILES if not any(map(path.is_relative_to, kept))]
     assert not [path for path in current if stale_rows(Results(path))], "run `make bench bench-gpu`"
 
@@ -114,6 +106,18 @@ def test_a_fingerprint_covers_the_body_of_a_codec() -> None:
     codec = (ROOT / "specs" / "codecs" / "bf16.relax").read_text().replace("codec bf16", "codec mine")
     spec = f"{codec}\nrelax gradients {{ compress = mine }}"
     assert fingerprint(spec) != fingerprint(spec.replace("bf16", "f16"))
+
+
+@pytest.mark.parametrize(
+    ("spec", "is_staggered"), [("late_updates", True), ("streaming_diloco", True), ("diloco", False)]
+)
+def test_a_fingerprint_covers_the_order_of_turns(
+    spec: str, is_staggered: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = fingerprint(spec)
+    monkeypatch.setattr(identity, "identity", identity.identity.__wrapped__)  # without its cache
+    monkeypatch.setattr(identity, "stagger_offset", lambda before, total, period: before * period // total)
+    assert (fingerprint(spec) != before) == is_staggered
 
 
 def test_the_fingerprint_of_automatic_mode_covers_its_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
