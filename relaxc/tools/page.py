@@ -141,7 +141,7 @@ def _ratio(fraction: float) -> str:
 def advice_for(own: Prediction, ranking: Ranking) -> Advice:
     """Compare the user's plan with the best recommended plan, and say which plan to use or to try next."""
     best, margin = ranking.best, 1 + TOLERANCE
-    command = f"relaxc run --spec {best.spec} -- torchrun ... train.py"
+    command = f"relaxc run --spec {best.spec} -- torchrun --master-port 29500 ... train.py"
     of_one_host = _ratio(ranking.time_ratio(ranking.alone))
     note = f" One host alone is faster: {of_one_host}." if ranking.alone_is_faster else ""
     if own.efficiency is None and own.step * margin < best.time_to_loss:
