@@ -43,7 +43,7 @@ class SavedRuns:
         self._rows = self._read()
 
     def __contains__(self, run: Run) -> bool:
-        return _hash(run) in self._rows
+        return hash_of(run) in self._rows
 
     def loss(self, run: Run) -> float:
         """Return the held-out loss of a run, which is infinite if it diverged. A missing run is trained and saved.
@@ -58,11 +58,11 @@ class SavedRuns:
         return list(self._row(run)["curve"])
 
     def _row(self, run: Run) -> Row:
-        if _hash(run) not in self._rows and time.monotonic() < self._end:
+        if hash_of(run) not in self._rows and time.monotonic() < self._end:
             self._rows = self._read()
-            if _hash(run) not in self._rows:
+            if hash_of(run) not in self._rows:
                 self._measure(run)
-        if row := self._rows.get(_hash(run)):
+        if row := self._rows.get(hash_of(run)):
             return row
         raise OutOfTimeError(f"{self._path} has no run of {run.spec} on {run.task.name}; run its benchmark")
 
@@ -72,7 +72,7 @@ class SavedRuns:
     def _measure(self, run: Run) -> None:
         row, start = _settings(run) | origin(), _processor_seconds()
         loss, batch_losses = train(run)
-        row |= {"loss": loss, "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
+        row |= {"loss": loss, "seconds": round(_processor_seconds() - start, 1), "hash": hash_of(run)}
         print(row, flush=True)
         if run.task.is_long and batch_losses:
             row["curve"] = [round(part.mean(), 4) for part in np.array_split(batch_losses, CURVE_POINTS)]
@@ -98,7 +98,7 @@ def _settings(run: Run) -> Row:
     }
 
 
-def _hash(run: Run) -> str:
+def hash_of(run: Run) -> str:
     inputs = f"{run.task!r}{run.seed, run.workers, EXACT_STEPS}{identity(run.source, run.task.workers)}"
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 

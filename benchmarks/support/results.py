@@ -14,7 +14,7 @@ from relaxc.version import __version__
 Row = dict[str, Any]
 """The settings of a run together with its measured values, and the `version` and the `commit` of the measurement.
 Some rows have `added_in` instead of `commit`, which is the commit that added them.
-If the run used specs, `fingerprints` maps each to its fingerprint. None marks a run that must be repeated."""
+If the run used specs, `fingerprints` maps each to its fingerprint."""
 
 
 def commit_of(folder: Path) -> str | None:

@@ -10,7 +10,7 @@ from folders import ROOT
 
 from benchmarks import publish
 from benchmarks.convergence import other_specs, periods
-from benchmarks.convergence.results import RESULTS, SavedRuns
+from benchmarks.convergence.results import RESULTS, hash_of
 from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.end_to_end.baselines.settings import RELAXC_RESULTS
@@ -40,10 +40,10 @@ def test_no_run_is_stale_unless_its_study_names_its_own_version() -> None:
     ids=["convergence", "baselines", "periods"],
 )
 def test_no_step_count_is_stale(path: Path, tasks: Iterable[Task]) -> None:
-    saved, by_name = SavedRuns(path, minutes=0), {task.name: task for task in tasks}
-    for row in filter(publish.has_spec, Results(path).rows()):
+    by_name = {task.name: task for task in tasks}
+    for row in Results(path).rows():
         task = replace(by_name[row["task"]], steps=row["steps"], rate=row["rate"], on_workers=row["on_workers"])
-        assert Run(task, row["spec"], row["seed"]) in saved, f"delete this line, and repeat its run: {row}"
+        assert row["hash"] == hash_of(Run(task, row["spec"], row["seed"])), f"delete this line, and repeat its run: {row}"
 
 
 def test_no_run_of_the_other_specs_is_stale() -> None:

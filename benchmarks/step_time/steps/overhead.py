@@ -19,6 +19,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.fsdp import fully_shard
 
+from benchmarks.support.identity import AUTOMATIC
 from benchmarks.support.results import Results, Row
 from relaxc.tools.hosts.hosts import loopback_hosts
 
@@ -80,7 +81,7 @@ def compare() -> Row:
 
 
 def measure() -> None:
-    RESULTS.measure(compare)
+    RESULTS.measure(lambda: {"scripts": compare()}, AUTOMATIC)
 
 
 if __name__ == "__main__":  # under torchrun
