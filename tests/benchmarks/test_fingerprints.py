@@ -43,7 +43,9 @@ def test_no_step_count_is_stale(path: Path, tasks: Iterable[Task]) -> None:
     by_name = {task.name: task for task in tasks}
     for row in Results(path).rows():
         task = replace(by_name[row["task"]], steps=row["steps"], rate=row["rate"], on_workers=row["on_workers"])
-        assert row["hash"] == hash_of(Run(task, row["spec"], row["seed"])), f"delete this line, and repeat its run: {row}"
+        assert row["hash"] == hash_of(Run(task, row["spec"], row["seed"])), (
+            f"delete this line, and repeat its run: {row}"
+        )
 
 
 def test_no_run_of_the_other_specs_is_stale() -> None:
