@@ -22,7 +22,7 @@ class Method(NamedTuple):
     wrapper: str
     spec: str = ""
     period: int = 1
-    """The number of steps after which the exchanges repeat."""
+    """The number of steps after which all exchanges repeat, also the rare ones of second moments."""
     is_automatic: bool = False
     """Whether the autotuner picks `spec`. Without a spec, it finds that the link is fast."""
     transport: str = "auto"
@@ -57,16 +57,16 @@ METHODS = {
     "before_switch": Method("automatic mode before a switch", "relaxc", is_automatic=True),
     "automatic": Method("automatic mode with `two_bits`", "relaxc", "two_bits", is_automatic=True),
     **{spec: Method(f"`{spec}`", "relaxc", spec) for spec in (*DEFAULT_PLANS, "low_rank")},
-    "late_updates": Method("`late_updates`", "relaxc", "late_updates", period=2),
-    "late_updates_nccl": Method("`late_updates` over NCCL", "relaxc", "late_updates", period=2, transport="nccl"),
-    "late_signs": Method("`late_signs`", "relaxc", "late_signs", period=4),
+    "late_updates": Method("`late_updates`", "relaxc", "late_updates", period=64),
+    "late_updates_nccl": Method("`late_updates` over NCCL", "relaxc", "late_updates", period=64, transport="nccl"),
+    "late_signs": Method("`late_signs`", "relaxc", "late_signs", period=128),
     "ring": Method("the ring", "relaxc", RING, period=3),
     "fsdp_alone": Method("FSDP2 within each host, no exchange", "fsdp"),
     "hsdp": Method("HSDP", "hsdp"),
     "hsdp_two_bits": Method("HSDP, `two_bits`", "hsdp", "two_bits"),
-    "hsdp_late_updates": Method("HSDP, `late_updates`", "hsdp", "late_updates", period=2),
+    "hsdp_late_updates": Method("HSDP, `late_updates`", "hsdp", "late_updates", period=64),
     "shards_automatic": Method("`--shards host`, automatic mode", "shards", "two_bits", is_automatic=True),
-    "shards_late_updates": Method("`--shards host`, `late_updates`", "shards", "late_updates", period=2),
+    "shards_late_updates": Method("`--shards host`, `late_updates`", "shards", "late_updates", period=64),
 }
 
 

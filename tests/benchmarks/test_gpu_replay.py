@@ -7,13 +7,14 @@ import pytest
 
 from benchmarks import publish
 from benchmarks.gpu import steps
-from benchmarks.gpu.cases import Case, clusters_of
+from benchmarks.gpu.cases import METHODS, Case, clusters_of
 from benchmarks.gpu.recording import Kernel, Recording
 from benchmarks.gpu.replay import rates
 from benchmarks.gpu.replay.counts import Counts, count
 from benchmarks.gpu.replay.kernel_times import kernel_seconds
 from benchmarks.gpu.replay.timeline import estimate
 from benchmarks.gpu.replay.traffic import SENDS, nccl_traffic
+from benchmarks.step_time.steps.timing import period_of
 from benchmarks.support.results import Results
 
 GB = 10**9
@@ -124,6 +125,12 @@ def test_the_counts_are_those_of_a_mean_step() -> None:
     counts = count(recording_of("sync timer", HALF, send(3, device=1), HALF, *late, measured=2))
     sizes = {"host_bytes": 4 * GB, "late_host_bytes": GB, "link_bytes": GB, "gloo_bytes": 3 * GB}
     assert counts == Counts(operators=2, nccl_groups=2, host_waits=1, **sizes)
+
+
+@pytest.mark.parametrize("name", [name for name, method in METHODS.items() if method.spec])
+def test_a_recording_has_each_turn_of_each_exchange(name: str) -> None:
+    """A shorter one would miss the turns of a rare exchange, or count them too often."""
+    assert METHODS[name].measured_steps % period_of(METHODS[name].spec, workers=2) == 0
 
 
 def test_a_recording_serves_only_clusters_with_its_transport_and_its_kind_of_host() -> None:

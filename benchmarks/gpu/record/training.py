@@ -72,7 +72,7 @@ def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
 
 
 def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
-    """Return the log of one period of warm-up and of the measured steps. The process can't train again."""
+    """Return the log of a short warm-up and of the measured steps. The process can't train again."""
     method = METHODS[case.method]
     hosts = "".join(str(each // case.gpus) for each in range(processes))
     os.environ.update(RELAXC_HOST=hosts[rank], LOCAL_WORLD_SIZE=str(case.gpus), GLOO_SOCKET_IFNAME="lo")
@@ -94,7 +94,7 @@ def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
         for _ in range(FIRST_STEPS):
             make_step()
         gpu.take_log()
-        log = log_of(make_step, method.period)
+        log = log_of(make_step, min(method.period, MIN_STEPS))
         log += log_with_norms(make_step) if method.measures_norms else log_of(make_step, method.measured_steps)
         dist.barrier(device_ids=[dist.get_rank()])
         torch.cuda.synchronize()
@@ -136,7 +136,7 @@ def log_with_norms(make_step: Callable[[], None]) -> str:
 def prepare_relaxc(case: Case, model: Model, plan: Path | None) -> None:
     """Set the variables of `relaxc run`, and replace what needs values or a real link, or runs only in rare steps."""
     method = METHODS[case.method]
-    os.environ[ATTACH] = json.dumps({"transport": method.transport})
+    os.environ[ATTACH] = json.dumps({"transport": method.transport, "check_every": 0})
     if not method.is_automatic:
         os.environ[SPEC] = str(plan)
     results = {
