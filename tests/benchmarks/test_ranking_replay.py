@@ -48,7 +48,8 @@ def test_ddps_predicted_step_is_within_a_tenth_of_the_replay(model: str) -> None
 
 
 def test_the_predicted_rate_of_fitted_on_a_cpu_is_the_saved_one() -> None:
-    saved = codec_speed.RESULTS.one(codec="fitted(4)")
+    """Both are relative to a copy of the tensor, since the machines that measure differ in speed."""
+    saved, costs = codec_speed.RESULTS.one(codec="fitted(4)"), KernelCosts(CPU, None)
     codec = manifest_of("four_bits").exchanges[-1].codec
-    predicted = KernelCosts(CPU, None).coding(codec, saved["elements"])
-    assert predicted == pytest.approx((saved["encode"] + saved["decode"]) / 2, rel=0.25)
+    predicted = costs.coding(codec, saved["elements"]) / costs.elementwise(saved["elements"], operands=2)
+    assert predicted == pytest.approx((saved["encode"] + saved["decode"]) / 2 / saved["memcpy"], rel=0.25)
