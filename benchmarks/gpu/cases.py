@@ -22,7 +22,7 @@ class Method(NamedTuple):
     wrapper: str
     spec: str = ""
     period: int = 1
-    """The number of steps after which all exchanges repeat, also the rare ones of second moments."""
+    """The common period of all exchanges, including the rare ones of Adam's second moments."""
     is_automatic: bool = False
     """Whether the autotuner picks `spec`. Without a spec, it finds that the link is fast."""
     transport: str = "auto"

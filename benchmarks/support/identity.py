@@ -56,7 +56,7 @@ def program_of(name: str) -> Program:
 
 @cache
 def identity(text: str, workers: int) -> str:
-    """Return a text with all that a result depends on: the program, its codecs, the neighbours and the turns.
+    """Return a text with all that a result depends on: the program, its codecs, neighbours and stagger offsets.
 
     It names no class or field of relaxc, so that results stay valid when these are renamed.
     """
@@ -71,7 +71,7 @@ def identity(text: str, workers: int) -> str:
     if workers > 2:  # the route and the feedback that `auto` stands for
         printed = printed.replace("route = auto", "route = all").replace("feedback = auto", "feedback = both")
     if any(isinstance(s, Every) and s.how == "staggered" for b in program.bodies for s in flattened(b.statements)):
-        printed += str([stagger_offset(before, total=8, period=4) for before in range(8)])
+        printed += str([stagger_offset(before, total=8, period=4) for before in range(8)])  # any fixed sample
     return f"{printed}{values_of(tuple(codecs))}{neighbours}"
 
 

@@ -47,8 +47,8 @@ def test_ddps_predicted_step_is_within_a_tenth_of_the_replay(model: str) -> None
         assert predict_plan(DDP, manifest_of(DDP), target).step == pytest.approx(seconds[DDP], rel=0.1), name
 
 
-def test_the_predicted_rate_of_fitted_on_a_cpu_is_the_saved_one() -> None:
-    """Both are relative to a copy of the tensor, since the machines that measure differ in speed."""
+def test_the_predicted_rate_of_fitted_relative_to_memcpy_is_the_measured_one() -> None:
+    """Dividing by the time of memcpy cancels the speed of the machine."""
     saved, costs = codec_speed.RESULTS.one(codec="fitted(4)"), KernelCosts(CPU, None)
     codec = manifest_of("four_bits").exchanges[-1].codec
     predicted = costs.coding(codec, saved["elements"]) / costs.elementwise(saved["elements"], operands=2)

@@ -157,7 +157,7 @@ class Processor:
 
 
 CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES, fitted_slowdown=6)
-"""The rates are for a slow core. processor_time.py and codec_speed.py in benchmarks/step_time/ measure such rates."""
+"""The rates of a slow core. To measure another, run processor_time and codec_speed of benchmarks/step_time/."""
 GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES, fitted_slowdown=2)
 """The rates are estimates for a recent card. Messages cost the card no time."""
 
