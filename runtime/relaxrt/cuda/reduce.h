@@ -2,6 +2,7 @@
 // THREADS is a power of two. Each warp stores the result of its part of the group in shared memory. After a barrier all threads
 // of the group combine these results.
 #pragma once
+#include "relaxrt/arithmetic.h"
 #include "relaxrt/reduction.h"
 
 namespace relaxrt {
@@ -80,11 +81,11 @@ RELAXRT_INLINE Real element_of(Real equal_elements, int32_t) {
   return equal_elements;
 }
 
-constexpr bool OF_SQUARES = true;
+constexpr int OF_SQUARES = 1, OF_FINITE_SQUARES = 2;
 
 // Stores the sum of n elements, which are an array or one number for all. The order of a sum is fixed, so that all processors
 // get the same result. The threads of a group in one warp compute it alone, and share its LANES partial sums.
-template <int THREADS, bool SQUARES = false, class Elements, class Real>
+template <int THREADS, int SQUARES = 0, class Elements, class Real>
 RELAXRT_INLINE void store_sum(Elements elements, int32_t n, Real* sum) {
   constexpr int32_t WIDTH = GROUP_LANES<THREADS>, EACH = LANES / WIDTH;
   Real own[EACH] = {};
@@ -94,7 +95,7 @@ RELAXRT_INLINE void store_sum(Elements elements, int32_t n, Real* sum) {
     for (int32_t k = 0; k < EACH; ++k)
       if (i + k * WIDTH < n) {
         const Real element = element_of(elements, i + k * WIDTH);
-        own[k] += SQUARES ? element * element : element;
+        own[k] += SQUARES == OF_FINITE_SQUARES ? square_of_finite(element) : SQUARES ? element * element : element;
       }
 #pragma unroll
   for (int32_t half = EACH / 2; half > 0; half /= 2)
