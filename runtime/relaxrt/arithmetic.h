@@ -89,4 +89,10 @@ RELAXRT_INLINE bool finite(Real v) {
   return abs(v) < infinity<Real>();
 }
 
+template <class Real>
+RELAXRT_INLINE Real square_of_finite(Real v) {
+  const Real counted = finite(v) ? v : Real(0);
+  return counted * counted;
+}
+
 }  // namespace relaxrt

@@ -86,10 +86,11 @@ def of_each_kind() -> Weights:
 
 
 def gradients_of_each_kind(rank: int, number: int) -> dict[str, Tensor]:
-    """In the measured steps 0 and PERIOD, rank 0 lacks one gradient, and has another that is not finite."""
+    """In the measured steps 0 and PERIOD, rank 0 lacks one gradient, and has others that are not finite."""
     gradients = {name: gradient(rank, number, tuple(p.shape)) for name, p in of_each_kind().named_parameters()}
     if rank == 0 and number == 0:
         del gradients["experts"]
+        gradients["matrix"][5, 5] = torch.nan
     if rank == 0 and number == PERIOD:
         gradients["in_brain"][5, 5] = torch.inf
     return gradients

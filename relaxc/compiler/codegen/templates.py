@@ -38,7 +38,9 @@ from relaxc.version import __version__
 
 C_TYPES = {"f32": "float", "f64": "double", "f16": "uint16_t", "bf16": "uint16_t", "f8": "uint8_t"}
 SCALE_TYPES = {OperandType.STACK: "relaxrt::stack", OperandType.LINES: C_TYPES["bf16"]}
-CALLS = frozenset({*PLAIN.values(), "divide", "power", "power_of_two", "finite", "guard", "reciprocal"})
+CALLS = frozenset(
+    {*PLAIN.values(), "divide", "power", "power_of_two", "finite", "square_of_finite", "guard", "reciprocal"}
+)
 """Operations that are written as calls of relaxrt/, unless a template has an operator for them."""
 NOT_IN_COMMENTS = r"[^ -~]|[\\?]"
 

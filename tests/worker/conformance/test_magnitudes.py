@@ -141,7 +141,7 @@ def extremes_of_type(rank: int, workers: int, spec: str, dtype: torch.dtype) -> 
     for name, gradient in gradients.items():
         found = given(model, gradient)
         if name in ("infinite", "nan"):
-            assert found.isnan().all(), name
+            assert (found.isnan() if name == "nan" else found == math.inf).all(), name
         elif name == "denormal":  # The residuals are far larger, and their cap only bounds the norm of each block.
             assert (found.double() - gradient.double()).norm() <= 3 * gradient.double().norm()
         elif name != "largest":
