@@ -60,8 +60,6 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The name of an optimizer that needs a plan of FOR_MATRIX_OPTIMIZERS."""
     failure: str = ""
     """Why the proposed plan can't be built or connected."""
-    stays_non_finite: bool = False
-    """Whether a model keeps getting gradients that aren't finite with the present plan."""
     built: list[str] = []
     connected: list[str] = []
 
@@ -80,7 +78,6 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         unsupported_reason=next((report.unsupported_reason for report in reports if report.unsupported_reason), ""),
         matrix_optimizer=max(report.matrix_optimizer for report in reports),
         failure=next((report.failure for report in reports if report.failure), ""),
-        stays_non_finite=any(report.stays_non_finite for report in reports),
         built=sorted(set.intersection(*(set(report.built) for report in reports))),
         connected=sorted(set.intersection(*(set(report.connected) for report in reports))),
     )

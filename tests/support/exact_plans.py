@@ -9,7 +9,6 @@ import loops
 from waiting import HANG
 
 from relaxc.attach.ddp_hook import DdpHook
-from relaxc.autotune.check import FiniteCheckWorker
 from relaxc.autotune.model import AutotunedModel
 from relaxc.autotune.tuner import Autotuner
 from relaxc.base.run_environment import SPEC
@@ -30,7 +29,7 @@ def served_by_plans() -> Iterator[list[bool]]:
     wait = DdpHook._wait
 
     def record_and_wait(hook: DdpHook) -> None:
-        served.append(isinstance(hook.worker, Worker | FiniteCheckWorker))
+        served.append(isinstance(hook.worker, Worker))
         wait(hook)
 
     with patch.object(Autotuner, "_update", _switch_to_exact_plan), patch.object(DdpHook, "_wait", record_and_wait):
@@ -43,4 +42,4 @@ def _switch_to_exact_plan(_autotuner: Autotuner, model: AutotunedModel) -> None:
         model.connect(EXACT, loops.plan(EXACT.spec), HANG)
         model.agreed.add(EXACT)
         model.switch(EXACT)
-        assert isinstance(model.adapter.worker, Worker | FiniteCheckWorker), model.failure_of(EXACT)
+        assert isinstance(model.adapter.worker, Worker), model.failure_of(EXACT)

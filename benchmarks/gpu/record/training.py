@@ -151,7 +151,7 @@ def prepare_relaxc(case: Case, model: Model, plan: Path | None) -> None:
     }
     for function, result in results.items():
         patch(f"relaxc.{function}", lambda *_, result=result, **__: result).start()
-    patch.object(CheckedWorker, "_is_wrong", pass_check).start()
+    patch.object(CheckedWorker, "_is_wrong", return_value=False).start()
     patch("relaxc.build.kernels.cuda_for_dtypes", with_empty_kernels).start()
     for compiles in ("relaxc.integrations.ddp.wrapper.open_spec", "loops.plan"):  # `simulated_link` calls the second.
         patch(compiles, lambda *_: open_plan(plan)).start()
@@ -161,11 +161,6 @@ def prepare_relaxc(case: Case, model: Model, plan: Path | None) -> None:
 def with_empty_kernels(source: str, *_: object) -> str:
     """Remove the kernels' bodies, which a dry run skips. NVRTC would take longer than the training."""
     return CUDA_KERNEL.sub(lambda kernel: kernel[0].partition("\n")[0] + "}", source)
-
-
-def pass_check(worker: CheckedWorker) -> bool:
-    worker.were_finite.append(True)
-    return False
 
 
 def train_until_plan_is_kept(make_step: Callable[[], None]) -> None:
