@@ -59,3 +59,21 @@ def test_a_run_survives_the_profiler(pool: Pool, spec: str, hosts: str, lag: int
         pool.run(profile_and_train_on, len(hosts), spec, hosts, lag)
     finally:
         pool.close()
+
+
+def profiled_events(rank: int, _workers: int, spec: str) -> set[str]:
+    model = loops.mlp()
+    relaxed = loops.plan(spec).attach(model, optimizer := loops.sgd(model), check_every=0)
+    for step in range(4):
+        loops.step(model, optimizer, rank, step)
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+        loops.step(model, optimizer, rank, 4)
+    relaxed.detach()
+    return {event.key for event in profile.key_averages()}
+
+
+@pytest.mark.parametrize("spec", ["four_bits", FAMILIES["compressed"]])
+def test_no_send_has_a_record_that_could_outlive_the_profiler(pool: Pool, spec: str) -> None:
+    """A step ends when its means have arrived. Its own sends may end later, and would then write to their records."""
+    for events in pool.run(profiled_events, 2, spec):
+        assert any(key.startswith("relaxc::") for key in events) and "gloo:send" not in events, events
