@@ -66,7 +66,12 @@ RELAXRT_INLINE double round(double v) { return RELAXRT_C(nearbyint)(v); }
 
 template <class Real>
 RELAXRT_INLINE Real divide(Real a, Real b) {
+#ifdef __CUDACC__
+  const Real quotient = a / (b == 0 ? Real(1) : b);  // A GPU would branch around the division of each element.
+  return b == 0 ? Real(0) : quotient;
+#else
   return b == 0 ? Real(0) : a / b;
+#endif
 }
 
 template <class Real>

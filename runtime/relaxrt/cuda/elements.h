@@ -1,4 +1,4 @@
-// Loads and stores of neighbouring elements by one thread, with as few accesses as their address allows.
+// Loads and stores of a thread's elements, with as few accesses as their address allows.
 #pragma once
 #include "relaxrt/bits.h"
 
@@ -11,13 +11,7 @@ struct kept_bf16 {
   __device__ __forceinline__ operator float() const { return from_bits(int32_t(uint32_t(bits) << 16)); }
 };
 
-struct alignas(8) two_words {
-  uint32_t words[2];
-};
-struct alignas(16) four_words {
-  uint32_t words[4];
-};
-
+// An integer of so many bytes. NVRTC would split the access of a struct, and not always join the parts again.
 template <int bytes>
 struct unit;
 template <>
@@ -26,11 +20,11 @@ struct unit<4> {
 };
 template <>
 struct unit<8> {
-  typedef two_words type;
+  typedef uint64_t type;
 };
 template <>
 struct unit<16> {
-  typedef four_words type;
+  typedef unsigned __int128 type;
 };
 
 // COUNT items, and the same bytes as units of at most 16 bytes, which one access loads or stores.
@@ -43,6 +37,9 @@ union vector_of {
 };
 
 RELAXRT_INLINE bool aligned(const void* address, int bytes) { return uintptr_t(address) % unsigned(bytes) == 0; }
+
+// Tells the compiler that an address isn't in shared memory. It can then reorder the accesses of both.
+RELAXRT_INLINE void assume_global(const void* address) { __builtin_assume(__isGlobal(address)); }
 
 template <class Item>
 RELAXRT_INLINE Item read(const uint8_t* from) {
@@ -71,9 +68,9 @@ RELAXRT_INLINE void write(uint8_t* to, Item item) {
   for (int b = 0; b < int(sizeof(Item)); ++b) to[b] = value.bytes[b];
 }
 
-// COUNT elements of scratch, which is aligned to 16 bytes.
-template <class Item, int COUNT>
-RELAXRT_INLINE void load_vector(const void* from, Item (&into)[COUNT]) {
+// COUNT neighbouring items, whose address is aligned for a unit.
+template <int COUNT, class Item>
+RELAXRT_INLINE void load_vector(const void* from, Item* into) {
   typedef vector_of<Item, COUNT> Vector;
   Vector vector;
 #pragma unroll
@@ -82,8 +79,8 @@ RELAXRT_INLINE void load_vector(const void* from, Item (&into)[COUNT]) {
   for (int j = 0; j < COUNT; ++j) into[j] = vector.items[j];
 }
 
-template <class Item, int COUNT>
-RELAXRT_INLINE void store_vector(void* to, const Item (&from)[COUNT]) {
+template <int COUNT, class Item>
+RELAXRT_INLINE void store_vector(void* to, const Item* from) {
   typedef vector_of<Item, COUNT> Vector;
   Vector vector;
 #pragma unroll
@@ -92,36 +89,93 @@ RELAXRT_INLINE void store_vector(void* to, const Item (&from)[COUNT]) {
   for (int u = 0; u < Vector::bytes / Vector::each; ++u) static_cast<typename Vector::Unit*>(to)[u] = vector.units[u];
 }
 
-// At most `left` elements of an operand, whose address is a multiple of the size of an element. Further elements are 0.
-template <class Item, int COUNT>
-RELAXRT_INLINE void load_elements(const Item* from, int32_t left, Item (&into)[COUNT]) {
-  if (left >= COUNT && aligned(from, vector_of<Item, COUNT>::each)) return load_vector(from, into);
-#pragma unroll
-  for (int j = 0; j < COUNT; ++j) into[j] = j < left ? from[j] : Item(0);
+// The elements that a thread takes at once, of a block of n elements: RUNS runs of RUN neighbours. Between two of its runs lies
+// a run of each other thread, so that the accesses of a warp coalesce.
+//
+// If WHOLE_BLOCK isn't 0, the block has so many elements, the tiles fill it, and all operands are aligned. The code then needs
+// no tests, and has all its loads in flight together. Any other tile has one run.
+template <int THREADS, int RUN_ELEMENTS, int RUNS = 1, int WHOLE_BLOCK = 0>
+struct tile {
+  static constexpr int32_t RUN = RUN_ELEMENTS, STEP = THREADS * RUN, EACH = RUNS * RUN, BLOCK = WHOLE_BLOCK;
+  static constexpr bool IS_WHOLE = BLOCK > 0, IS_THE_ONLY_ONE = BLOCK == THREADS * EACH;
+  int32_t first, n;
+
+  __device__ __forceinline__ int32_t index(int32_t j) const { return first + j / RUN * STEP + j % RUN; }
+  __device__ __forceinline__ bool has(int32_t j) const { return IS_WHOLE || index(j) < n; }
+};
+
+// Whether runs of an operand can be accessed as vectors.
+template <int RUN, class Item>
+RELAXRT_INLINE bool has_vectors(const Item* address) {
+  return aligned(address, vector_of<Item, RUN>::each);
 }
 
-template <class Item, int COUNT>
-RELAXRT_INLINE void store_elements(Item* to, int32_t left, const Item (&from)[COUNT]) {
-  if (left >= COUNT && aligned(to, vector_of<Item, COUNT>::each)) return store_vector(to, from);
+// Scratch is aligned, and has room for whole runs.
+template <class Tile, class Item>
+RELAXRT_INLINE void load_scratch(const Tile& tile, const Item* from, Item (&into)[Tile::EACH]) {
 #pragma unroll
-  for (int j = 0; j < COUNT; ++j)
-    if (j < left) to[j] = from[j];
+  for (int j = 0; j < Tile::EACH; j += Tile::RUN) load_vector<Tile::RUN>(from + tile.index(j), into + j);
 }
 
-// At most `left` elements of a message, at any address.
-template <class Item, int COUNT>
-RELAXRT_INLINE void load_message(const uint8_t* from, int32_t left, Item (&into)[COUNT]) {
-  if (left >= COUNT && aligned(from, vector_of<Item, COUNT>::each)) return load_vector(from, into);
+template <class Tile, class Item>
+RELAXRT_INLINE void store_scratch(const Tile& tile, Item* to, const Item (&from)[Tile::EACH]) {
 #pragma unroll
-  for (int j = 0; j < COUNT; ++j) into[j] = j < left ? read<Item>(from + j * int(sizeof(Item))) : Item(0);
+  for (int j = 0; j < Tile::EACH; j += Tile::RUN) store_vector<Tile::RUN>(to + tile.index(j), from + j);
 }
 
-template <class Item, int COUNT>
-RELAXRT_INLINE void store_message(uint8_t* to, int32_t left, const Item (&from)[COUNT]) {
-  if (left >= COUNT && aligned(to, vector_of<Item, COUNT>::each)) return store_vector(to, from);
+// Scratch that no other thread reads. It stays in registers if the thread has only one tile.
+template <class Tile, class Item>
+struct own_scratch {
+  Item* memory;
+  Item registers[Tile::EACH];
+};
+
+template <class Tile, class Item>
+RELAXRT_INLINE void load_scratch(const Tile& tile, const own_scratch<Tile, Item>& from, Item (&into)[Tile::EACH]) {
+  if (!Tile::IS_THE_ONLY_ONE) return load_scratch(tile, from.memory, into);
 #pragma unroll
-  for (int j = 0; j < COUNT; ++j)
-    if (j < left) write<Item>(to + j * int(sizeof(Item)), from[j]);
+  for (int j = 0; j < Tile::EACH; ++j) into[j] = from.registers[j];
+}
+
+template <class Tile, class Item>
+RELAXRT_INLINE void store_scratch(const Tile& tile, own_scratch<Tile, Item>& to, const Item (&from)[Tile::EACH]) {
+  if (!Tile::IS_THE_ONLY_ONE) return store_scratch(tile, to.memory, from);
+#pragma unroll
+  for (int j = 0; j < Tile::EACH; ++j) to.registers[j] = from[j];
+}
+
+// The elements of an operand, whose address is a multiple of the size of an element. Elements after the block's end are 0.
+template <class Tile, class Item>
+RELAXRT_INLINE void load_elements(const Tile& tile, const Item* from, Item (&into)[Tile::EACH]) {
+  if (Tile::IS_WHOLE || (tile.has(Tile::EACH - 1) && has_vectors<Tile::RUN>(from))) return load_scratch(tile, from, into);
+#pragma unroll
+  for (int j = 0; j < Tile::EACH; ++j) into[j] = tile.has(j) ? from[tile.index(j)] : Item(0);
+}
+
+template <class Tile, class Item>
+RELAXRT_INLINE void store_elements(const Tile& tile, Item* to, const Item (&from)[Tile::EACH]) {
+  if (Tile::IS_WHOLE || (tile.has(Tile::EACH - 1) && has_vectors<Tile::RUN>(to))) return store_scratch(tile, to, from);
+#pragma unroll
+  for (int j = 0; j < Tile::EACH; ++j)
+    if (tile.has(j)) to[tile.index(j)] = from[j];
+}
+
+// The same for a field of a message, at any address.
+template <class Tile, class Item>
+RELAXRT_INLINE void load_message(const Tile& tile, const uint8_t* from, Item (&into)[Tile::EACH]) {
+  const Item* const items = reinterpret_cast<const Item*>(from);
+  if (tile.has(Tile::EACH - 1) && has_vectors<Tile::RUN>(items)) return load_scratch(tile, items, into);
+#pragma unroll
+  for (int j = 0; j < Tile::EACH; ++j) into[j] = tile.has(j) ? read<Item>(from + tile.index(j) * sizeof(Item)) : Item(0);
+}
+
+template <class Tile, class Item>
+RELAXRT_INLINE void store_message(const Tile& tile, uint8_t* to, const Item (&from)[Tile::EACH]) {
+  Item* const items = reinterpret_cast<Item*>(to);
+  if (tile.has(Tile::EACH - 1) && has_vectors<Tile::RUN>(items)) return store_scratch(tile, items, from);
+#pragma unroll
+  for (int j = 0; j < Tile::EACH; ++j)
+    if (tile.has(j)) write(to + tile.index(j) * sizeof(Item), from[j]);
 }
 
 }  // namespace relaxrt

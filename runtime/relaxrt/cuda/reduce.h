@@ -9,8 +9,8 @@ namespace relaxrt {
 
 constexpr uint32_t WHOLE_WARP = 0xFFFFFFFFu;
 
-RELAXRT_INLINE int32_t lane() { return int32_t(threadIdx.x) % LANES; }
-RELAXRT_INLINE int32_t warp() { return int32_t(threadIdx.x) / LANES; }
+RELAXRT_INLINE int32_t lane() { return int32_t(threadIdx.x % LANES); }
+RELAXRT_INLINE int32_t warp() { return int32_t(threadIdx.x / LANES); }
 
 template <int THREADS>
 RELAXRT_INLINE int32_t thread_in_group() {
@@ -27,9 +27,18 @@ RELAXRT_INLINE void store_part(Item v, Item* parts) {
   if (lane() % GROUP_LANES<THREADS> == 0) parts[thread_in_group<THREADS>() / LANES] = v;
 }
 
-template <bool LARGEST, class Real>
-RELAXRT_INLINE Real extreme(Real a, Real b) {
+template <bool LARGEST>
+RELAXRT_INLINE int32_t extreme(int32_t a, int32_t b) {
   return (LARGEST ? b > a : b < a) ? b : a;
+}
+// These take one instruction. `guard` hides what they do with NaN and with the sign of zero.
+template <bool LARGEST>
+RELAXRT_INLINE float extreme(float a, float b) {
+  return LARGEST ? RELAXRT_C(fmaxf)(a, b) : RELAXRT_C(fminf)(a, b);
+}
+template <bool LARGEST>
+RELAXRT_INLINE double extreme(double a, double b) {
+  return LARGEST ? RELAXRT_C(fmax)(a, b) : RELAXRT_C(fmin)(a, b);
 }
 
 template <int THREADS, bool LARGEST, class Real>
@@ -89,12 +98,12 @@ template <int THREADS, int SQUARES = 0, class Elements, class Real>
 RELAXRT_INLINE void store_sum(Elements elements, int32_t n, Real* sum) {
   constexpr int32_t WIDTH = GROUP_LANES<THREADS>, EACH = LANES / WIDTH;
   Real own[EACH] = {};
-#pragma unroll(EACH == 1 ? 8 : 1)
-  for (int32_t i = lane() % WIDTH; i < n; i += LANES)
+#pragma unroll(EACH == 1 ? 16 : 1)
+  for (int32_t first = 0; first < n; first += LANES)
 #pragma unroll
     for (int32_t k = 0; k < EACH; ++k)
-      if (i + k * WIDTH < n) {
-        const Real element = element_of(elements, i + k * WIDTH);
+      if (const int32_t i = first + k * WIDTH + int32_t(threadIdx.x % WIDTH); n % LANES == 0 || i < n) {  // no test in whole blocks
+        const Real element = element_of(elements, i);
         own[k] += SQUARES == OF_FINITE_SQUARES ? square_of_finite(element) : SQUARES ? element * element : element;
       }
 #pragma unroll

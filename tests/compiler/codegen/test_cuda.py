@@ -85,7 +85,7 @@ def test_the_source_has_no_contraction_and_no_host_synchronization():
 
 
 def reads(text: str, name: str) -> int:
-    return len(re.findall(rf"relaxrt::(?:load_elements<\w+>|load_message|unpack(?:_one)?<\d>)\({name}\b", text))
+    return len(re.findall(rf"relaxrt::(?:load_elements|load_message|unpack(?:_one)?<\d>)\((?:tile, )?{name}\b", text))
 
 
 @pytest.mark.parametrize("codec", [codecs.minmax(8), codecs.absmax(4), codecs.onebit(512), codecs.modulo(8)])
@@ -103,7 +103,7 @@ def test_the_sum_of_many_messages_stays_in_registers():
 
 
 def test_messages_that_are_decoded_as_a_whole_are_summed_in_scratch():
-    assert "relaxrt::store_vector(total + base, total_here)" in source(kernel(codecs.topk(0.1, 512), REDUCE))
+    assert "relaxrt::store_scratch(tile, total, total_here)" in source(kernel(codecs.topk(0.1, 512), REDUCE))
     assert not cuda.sums_in_registers(kernel(codecs.topk(0.1, 512), REDUCE))
     assert not cuda.sums_in_registers(kernel(codecs.dct(), MEAN))
     assert not cuda.sums_in_registers(kernel(codecs.minmax(8), KEEP))
@@ -111,9 +111,10 @@ def test_messages_that_are_decoded_as_a_whole_are_summed_in_scratch():
 
 
 def test_kernels_without_shared_data_have_no_barrier():
-    assert "__syncthreads" not in source(kernel(codecs.minmax(8), DECODE))
+    assert "__sync" not in source(kernel(codecs.minmax(8), DECODE))
     assert "__shared__" not in source(kernel(codecs.minmax(8), DECODE))
-    assert "__syncthreads" in source(kernel(codecs.minmax(8), KEEP))
+    assert "__syncwarp" in source(kernel(codecs.minmax(8), KEEP))
+    assert "__syncthreads" in source(kernel(codecs.minmax(8, 4096), KEEP))
 
 
 # --- kernel launch configuration
@@ -122,8 +123,8 @@ def test_kernels_without_shared_data_have_no_barrier():
 @pytest.mark.parametrize(
     ("block", "dtype", "groups", "threads", "run"),
     [
-        (512, "f32", 1, 128, 4), (512, "bf16", 1, 64, 8), (4096, "f32", 1, 256, 4), (7, "f16", 64, 2, 4),
-        (1, "f64", 128, 1, 4), (1000, "f32", 1, 128, 4), (96, "bf16", 8, 16, 4), (32, "f32", 16, 8, 4),
+        (512, "f32", 4, 32, 4), (512, "bf16", 4, 32, 8), (4096, "f32", 1, 256, 4), (7, "f16", 64, 2, 4),
+        (1, "f64", 128, 1, 4), (1000, "f32", 1, 128, 4), (96, "bf16", 8, 4, 4), (32, "f32", 64, 2, 4),
     ],
 )  # fmt: skip
 def test_the_number_of_threads_follows_the_block(block, dtype, groups, threads, run):

@@ -16,6 +16,7 @@
 #define __forceinline__ inline
 #define __noinline__
 #define __launch_bounds__(...)
+#define __builtin_assume(condition)
 #define __shared__ static __attribute__((section("relaxrt_on_chip")))
 extern "C" {
 extern char __start_relaxrt_on_chip[] __attribute__((weak, visibility("hidden")));
@@ -248,6 +249,7 @@ static Item atomic(Item* at, Change change) {
 #define __any_sync(mask, truth) int(emulation::ballot(mask, truth, "__any_sync in " EMULATION_SITE) != 0)
 
 static inline int __popc(unsigned bits) { return __builtin_popcount(bits); }
+static inline unsigned __funnelshift_l(unsigned low, unsigned high, unsigned shift) { return (uint64_t(high) << 32 | low) << shift >> 32; }
 
 template <class Item>
 static Item atomicAdd(Item* at, Item item) {

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from cuda_emulation import BACKWARD, FORWARD, SHUFFLED, CudaCall, Emulated, EmulationError, LaunchConfig, compiled
 from kernel_cases import ROUTES
-from kernel_inputs import drawn, run_emulated, same
+from kernel_inputs import drawn, every, run_emulated, same
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
@@ -113,7 +113,7 @@ def test_blocks_of_a_grid_run_one_after_the_other(library: Any) -> None:
 
 MARK = "__syncthreads();"
 SYMBOL = "mutant"
-MUTANTS = [(codecs.minmax(8, 512), 0, 2), (codecs.onebit(512), 1, 3)]
+MUTANTS = [(codecs.minmax(8, 1024), 0, 2), (codecs.onebit(1024), 1, 3)]
 """The codec, the route and the number of barriers."""
 
 
@@ -123,7 +123,7 @@ def test_every_barrier_of_a_kernel_is_needed(codec: Any, route: int, barriers: i
     kernel = build_kernel(SYMBOL, codec, ROUTES[route], "f32")
     source, (launch,) = emit_cuda([kernel])
     parts = source.split(MARK)
-    given = drawn(kernel, launch, 1)
+    given = drawn(kernel, launch, 1, every(kernel))
     ways = [LaunchConfig(1, order, 1, seed) for order in (FORWARD, BACKWARD) for seed in (1,)]
     ways += [LaunchConfig(1, SHUFFLED, 1, seed) for seed in range(6)]
     whole = Emulated(compiled(source, tmp_path / "whole.so"), launch)

@@ -87,7 +87,7 @@ class Warp {
     at_barrier_ = 0;
     const Mask started = alive_;
     while (ready_ != 0) run_earliest_threads();
-    if (at_exchange_ != 0) throw Error("not all threads of a warp reach a shuffle or a vote");
+    if (at_exchange_ != 0) throw Error("not all threads of a warp reach a shuffle, a vote or a barrier of the warp");
     if (alive_ == 0) return nowhere;
     const uint32_t position = positions_[std::countr_zero(alive_)];
     if (threads_at(position, at_barrier_) != started) throw Error("not all threads reach a barrier");
@@ -191,6 +191,7 @@ class Warp {
       case bar_: case barrier_:
         ready_ &= ~active;
         if (memories_.is_resident()) return arrive_at_named_barrier(instruction, active);
+        if (instruction.has(Modifier::warp_)) return arrive_at_exchange(instruction, active, next);
         at_barrier_ |= active;
         return;
       default: return arrive_at_exchange(instruction, active, next);
@@ -234,11 +235,12 @@ class Warp {
   }
 
   void arrive_at_exchange(const Instruction& instruction, Mask active, uint32_t next) {
-    const int last = instruction.opcode == vote_ ? 2 : 4 + instruction.has_second_result;
+    const int last = instruction.opcode == bar_ ? 0 : instruction.opcode == vote_ ? 2 : 4 + instruction.has_second_result;
     const Mask members = registers_.read(instruction.operands[last])[std::countr_zero(active)];
     at_exchange_ |= active, ready_ &= ~active;
     if (threads_at(next, at_exchange_) != members) return;
     at_exchange_ &= ~members, ready_ |= members;
+    if (instruction.opcode == bar_) return memories_.shared.pass_barrier_of_warp(first_thread_);
     instruction.opcode == vote_ ? vote(instruction, members) : shuffle(instruction, members);
   }
 
