@@ -18,7 +18,7 @@ from relaxc.base import resources
 from relaxc.base.background import BackgroundCall
 from relaxc.build import cache
 from relaxc.build.compiler import cpu_from_system, kernel_flags
-from relaxc.build.kernels import ALL_DTYPES, Targets
+from relaxc.build.kernels import ALL_DTYPES, Targets, architecture_for
 from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError, RelaxError
 from relaxc.predict.cost_model import CANDIDATES
@@ -118,7 +118,7 @@ def architectures_of(device: torch.device) -> tuple[str, ...]:
     torch = import_torch()
     if device.type != "cuda" or torch.version.hip:
         return ()
-    return ("sm_{}{}".format(*torch.cuda.get_device_capability(device)),)
+    return (architecture_for(torch.cuda.get_device_capability(device)),)
 
 
 def build(request: BuildRequest) -> BuildResult:

@@ -39,6 +39,7 @@ ARCHITECTURES = ("sm_80", "sm_90", "sm_100")
 FLAGS = (
     "--std=c++17",
     "--fmad=false",  # a fused multiply-add rounds once, where the interpreter rounds twice
+    "--device-int128",  # for accesses of 16 bytes
     "--ftz=false",
     "--prec-div=true",
     "--prec-sqrt=true",
@@ -223,7 +224,7 @@ def rebuilt_cubin(
     If possible, the cubin suits a driver of CUDA version `major`. Raises BuildError RX0534 if there is no NVRTC,
     and as `build_cubin`.
     """
-    architecture = "sm_{}{}".format(*capability)
+    architecture = architecture_for(capability)
     try:
         return build_cubin_for((folder / CUDA_SOURCE).read_text(), plan, dtypes, architecture, major)
     except BuildError as error:
@@ -235,6 +236,11 @@ def rebuilt_cubin(
         )
         help = f"{error.help}; or compile the plan with --target cuda --arch {architecture}"
         raise BuildError("RX0534", message, help) from error
+
+
+def architecture_for(capability: Capability) -> str:
+    """The architecture to compile for. It is the GPU's own, unless NVRTC only knows an older one that the GPU runs."""
+    return newest_compatible(nvrtc.known_architectures(), capability) or "sm_{}{}".format(*capability)
 
 
 def newest_compatible(architectures: tuple[str, ...], capability: Capability) -> str | None:

@@ -14,6 +14,7 @@ from torch import nn
 import relaxc
 from relaxc.base.units import format_bytes
 from relaxc.build import native, nvrtc
+from relaxc.build.kernels import architecture_for
 from relaxc.build.runtime_library import load_runtime
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import RelaxError
@@ -37,14 +38,14 @@ def findings() -> Iterator[Finding]:
         help = f"relaxc has kernels only for NVIDIA's GPUs, so {OFFLOADS}"
         yield Finding("GPU", Level.WARN, f"{cards}, ROCm {torch.version.hip}" if torch.version.hip else cards, help)
         return
-    architecture = "sm_{}{}".format(*torch.cuda.get_device_capability(device))
+    capability = torch.cuda.get_device_capability(device)
     memory = format_bytes(torch.cuda.get_device_properties(device).total_memory)
-    yield Finding("GPU", Level.OK, f"{cards}, {architecture}, {memory}")
+    yield Finding("GPU", Level.OK, f"{cards}, sm_{capability[0]}{capability[1]}, {memory}")
     try:
         load_runtime()
         version = native.Driver().version
         yield Finding("driver", Level.OK, f"CUDA {cuda_version(version)}")
-        compiler = nvrtc.find(version // 1000, architecture)
+        compiler = nvrtc.find(version // 1000, architecture_for(capability))
         yield Finding("NVRTC", Level.OK, f"{compiler.version[0]}.{compiler.version[1]} ({compiler.path})")
         yield Finding("self-test", Level.OK, f"{_self_test(device)} kernels give the results of the CPU")
     except RelaxError as error:

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from cases import round_robin
 from nvrtc_of_torch import check_compiling_without_torch
 from waiting import HANG
 
+import relaxc
 from relaxc.base.resources import folder
 from relaxc.build import kernels, nvrtc
 from relaxc.build.nvrtc import Compiled
@@ -199,6 +201,16 @@ def test_nvrtc_is_chosen_among_those_that_know_the_card(monkeypatch: pytest.Monk
     installed.pop()
     error = refused(lambda: nvrtc.find(13, "sm_70"))
     assert error.code == "RX0531" and "pip install nvidia-cuda-nvrtc-cu12" in (error.help or "")
+
+
+def test_a_gpu_newer_than_nvrtc_gets_the_kernels_of_an_older_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch's own kernels run there in the same way."""
+    older = replace(nvrtc.find(), architectures=(80, 90, 100))
+    monkeypatch.setattr(nvrtc, "_installed", lambda _paths: (older,))
+    assert [kernels.architecture_for(each) for each in [(9, 0), (10, 7), (13, 0)]] == ["sm_90", "sm_100", "sm_130"]
+    plan = relaxc.compile("bf16")
+    cubin = kernels.usable_cubin(plan.folder, plan.manifest, {"f32"}, (10, 7), 13)
+    assert ".target sm_100" in cubin.with_name(kernels.PTX).read_text()
 
 
 # --- the command line
