@@ -1,104 +1,133 @@
-"""Compares generated CUDA kernels with a copy of the same tensor on the same GPU.
+"""Compares generated CUDA kernels with a copy of the same tensor on the same GPU, and prints a line of JSON for each.
 
-The speed and the bandwidth are relative to the copy, and are medians over rounds. The check of GPUs runs this file with
-two arguments: the number of elements in the tensor, and a JSON file for the results.
+The command's argument is the number of elements. The tensor has heavy tails, as gradients do.
 """
 
 import json
 import statistics
 import sys
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 
-from benchmarks.step_time.kernels.calls import KERNELS, Callbacks, lowered
+from benchmarks.step_time.kernels.calls import KERNELS, SCALARS, Callbacks, lowered
 from benchmarks.support.timing import Job, rounded
-from relaxc.build.kernels import build_cubin
+from relaxc.build.kernels import architecture_for, build_cubin
 from relaxc.build.runtime_library import load_runtime
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
-from relaxc.compiler.ir.program import Codec
+from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.plan.routes import Kernel
 from relaxc.worker.setup.kernel_loading import _launch
 
-ELEMENTS, ROUNDS = 25_000_000, 15
+SAMPLES = 15
 COPY_BYTES = 8
 """Bytes that a copy of f32 reads and writes for each element."""
-Row = tuple[str, Codec, Kernel]
+CACHE_BYTES = 256 << 20
+"""More than the L2 cache of any GPU."""
+COLUMNS = 768
+"""The tensor has rows of this length, for the scales."""
+CODECS = ("bf16", "8bit", "4bit", "1bit", "fitted(1.5)", "fitted(2.5)", "fitted(4)")
+OF_DEFAULT_PLANS = ("fitted(1.5)", "fitted(2.5)", "fitted(4)")
+AVERAGE = Kernel("reduce_keep", "many", averages=True, residual=True, owner=True)
+WORKERS = 2
+"""The messages that AVERAGE decodes."""
 
 
-def benchmark_rows() -> list[Row]:
-    kernels = [KERNELS[name] for name in ("encode", "encode_with_feedback", "decode")]
-    codecs = ("bf16", "8bit", "fitted(4)", "fitted(3)")  # the autotuner takes one of the last two
-    return [(codec, lowered(codec), kernel) for codec in codecs for kernel in kernels]
+class Case(NamedTuple):
+    """A kernel of a codec. In a default plan, it caps the feedback and applies the scales of `equilibrate`."""
+
+    codec: str
+    name: str
+    is_of_default_plan: bool = False
+
+    @property
+    def kernel(self) -> Kernel:
+        return AVERAGE if self.name == "average" else KERNELS[self.name]
+
+    def build(self, symbol: str) -> BlockKernel:
+        is_capped = has_scales = self.is_of_default_plan
+        return build_kernel(symbol, lowered(self.codec), self.kernel, "f32", is_capped, has_scales)
+
+
+CASES = [
+    *(Case(codec, name) for codec in CODECS for name in ("encode_with_feedback", "encode", "decode")),
+    *(Case(codec, name, True) for codec in OF_DEFAULT_PLANS for name in ("encode_with_feedback", "average", "decode")),
+]
+"""Each kernel that decodes comes after one that has written its message."""
 
 
 class Gpu:
-    """The first GPU with the kernels of `rows` and tensors for them."""
+    """The first GPU, with the kernels of `cases` and with tensors for them."""
 
-    def __init__(self, rows: list[Row], elements: int) -> None:
-        self.device, self.elements, self.runtime = torch.device("cuda", 0), elements, load_runtime()
-        kernels = [build_kernel(f"bench_{n}", codec, kernel, "f32") for n, (_, codec, kernel) in enumerate(rows)]
-        source, launches = emit_cuda(kernels)
-        architecture = "sm_{}{}".format(*torch.cuda.get_device_capability(0))
-        image = build_cubin(source, architecture).read_bytes()
+    def __init__(self, cases: list[Case], elements: int) -> None:
+        self.elements, self.runtime, device = elements, load_runtime(), torch.device("cuda", 0)
+        self.kernels = {case: case.build(f"bench_{number}") for number, case in enumerate(cases)}
+        source, launches = emit_cuda(list(self.kernels.values()))
+        image = build_cubin(source, architecture_for(torch.cuda.get_device_capability(0))).read_bytes()
         plans = [self.runtime.LaunchPlan(**_launch(launch)) for launch in launches]
-        library = self.runtime.DeviceLibrary(self.runtime.Driver(), self.device, image, plans)
-        self.operations = self.runtime.Engine(self.runtime.Channel(), 0, 1, 1, None, Callbacks(), device=library)
-        self.message_bytes = [codec.layout.bytes_of(elements) for _, codec, _ in rows]
-        self.tensor, residual = torch.randn(2, elements, device=self.device)
-        short = residual.bfloat16()
-        self.residuals = [short if codec.layout.has_bf16_residuals("f32") else residual for _, codec, _ in rows]
-        self.decoded = torch.zeros(elements, device=self.device)
-        self.message = torch.zeros(elements * 5, dtype=torch.uint8, device=self.device)
-        self.names = [tuple(o.name for o in kernel.operands) for kernel in kernels]
-
-    def job(self, number: int, kernel: Kernel) -> Job:
-        tensors = {"value": self.decoded if kernel.decodes else self.tensor, "residual": self.residuals[number]}
-        operands = [self.runtime.Operand("buffer", tensors[name], 0) for name in self.names[number]]
-        segment = self.runtime.Segment(0, 0, self.elements, operands)
-        inputs, output = ([self.message], None) if kernel.decodes else ([], self.message)
-        call: Any = self.operations.call(f"bench_{number}", "bench", [segment], inputs, output)
-        return lambda: call.run(0, [0.01] * 4)
-
-    def traffic(self, number: int, kernel: Kernel) -> int:
-        """The bytes that a kernel reads and writes: its message, the tensor once, a residual twice."""
-        return self.message_bytes[number] + self.tensor.nbytes + 2 * kernel.residual * self.residuals[number].nbytes
-
-    def copy(self) -> object:
-        return self.decoded.copy_(self.tensor)
-
-    def stop(self) -> None:
-        self.operations.stop()
-
-
-def milliseconds(job: Job) -> float:
-    start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
-    start.record()
-    job()
-    end.record()
-    end.synchronize()
-    return float(start.elapsed_time(end))
-
-
-def compare_with_copy(elements: int = ELEMENTS) -> list[dict[str, Any]]:
-    """Return the milliseconds of each kernel, and its speed and bandwidth relative to the copy."""
-    rows, results = benchmark_rows(), []
-    gpu = Gpu(rows, elements)
-    for number, (codec, _, kernel) in enumerate(rows):
-        job = gpu.job(number, kernel)
-        pairs = [(milliseconds(gpu.copy), milliseconds(job)) for _ in range(ROUNDS + 1)][1:]
-        speed = statistics.median(copied / ours for copied, ours in pairs)
-        figures = {
-            "milliseconds": statistics.median(ours for _, ours in pairs),
-            "speed": speed,
-            "bandwidth": speed * gpu.traffic(number, kernel) / (COPY_BYTES * elements),
+        library = self.runtime.DeviceLibrary(self.runtime.Driver(), device, image, plans)
+        self.engine = self.runtime.Engine(self.runtime.Channel(), 0, WORKERS, 1, None, Callbacks(), device=library)
+        torch.manual_seed(0)
+        self.tensor = torch.randn(elements, device=device) * torch.randn(elements, device=device).mul_(0.5).exp_()
+        self.decoded, rows = torch.zeros_like(self.tensor), -(-elements // COLUMNS)
+        self.operands = {
+            "residual": torch.zeros(elements, dtype=torch.bfloat16, device=device),
+            "stack": torch.tensor([rows, COLUMNS, 0, 0], device=device),
+            "factors": torch.ones(rows + COLUMNS, dtype=torch.bfloat16, device=device),
         }
-        results.append({"codec": codec, "kernel": kernel.name, **{name: rounded(x) for name, x in figures.items()}})
-    gpu.stop()
-    return results
+        self.message, self.mean = torch.zeros(2, -(-elements // 8) * 32, dtype=torch.uint8, device=device)
+
+    def job(self, case: Case) -> Job:
+        """Return a call of a kernel, and clear the residual."""
+        built, kernel = self.kernels[case], case.kernel
+        tensors = self.operands | {"value": self.decoded if kernel.decodes else self.tensor}
+        tensors["residual"].zero_()
+        operands = [self.runtime.Operand("buffer", tensors[operand.name], 0) for operand in built.operands]
+        segment = self.runtime.Segment(0, 0, self.elements, operands)
+        inputs = [self.message] * {"none": 0, "one": 1, "many": WORKERS}[kernel.inputs]
+        output = None if kernel.decodes else self.mean if inputs else self.message
+        call: Any = self.engine.call(built.symbol, "bench", [segment], inputs, output)
+        return lambda: call.run(0, SCALARS)
+
+    def traffic(self, case: Case) -> int:
+        """The bytes that a kernel reads and writes: its messages and the tensor once, and a residual twice."""
+        kernel, message = case.kernel, lowered(case.codec).layout.bytes_of(self.elements)
+        others = WORKERS * message if kernel.inputs == "many" else self.tensor.nbytes
+        return message + others + 2 * kernel.residual * self.operands["residual"].nbytes
+
+
+def milliseconds(job: Job, samples: int = SAMPLES) -> float:
+    """Return the median time of a call on the GPU, with a cold cache.
+
+    All samples are queued, each behind the clearing of the cache. So the GPU never waits for the host's launch.
+    """
+    cache = torch.empty(CACHE_BYTES, dtype=torch.uint8, device="cuda")
+    events = [[torch.cuda.Event(enable_timing=True) for _ in range(2)] for _ in range(samples)]
+    job()  # The first call copies its arguments to the GPU.
+    for start, end in events:
+        cache.zero_()
+        start.record()
+        job()
+        end.record()
+    torch.cuda.synchronize()
+    return statistics.median(start.elapsed_time(end) for start, end in events)
+
+
+def compare_with_copy(elements: int) -> Iterator[dict[str, Any]]:
+    """Yield the milliseconds of each kernel, and its speed and bandwidth relative to the copy."""
+    gpu = Gpu(CASES, elements)
+    copy = milliseconds(lambda: gpu.decoded.copy_(gpu.tensor))
+    for case in CASES:
+        own = milliseconds(gpu.job(case))
+        figures = {"milliseconds": own, "speed": copy / own}
+        figures["bandwidth"] = figures["speed"] * gpu.traffic(case) / (COPY_BYTES * elements)
+        names = {"codec": case.codec, "kernel": case.name, "is_of_default_plan": case.is_of_default_plan}
+        yield names | {name: rounded(figure) for name, figure in figures.items()}
+    gpu.engine.stop()
 
 
 if __name__ == "__main__":
-    Path(sys.argv[2]).write_text(json.dumps(compare_with_copy(int(sys.argv[1]))))
+    for row in compare_with_copy(int(sys.argv[1])):
+        print(json.dumps(row), flush=True)

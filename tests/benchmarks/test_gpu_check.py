@@ -61,6 +61,10 @@ def test_an_installed_package_does_not_hide_the_benchmarks(tmp_path: Path) -> No
     subprocess.run(command, cwd=ROOT, env={"PYTHONPATH": str(tmp_path)}, timeout=HANG, check=True)
 
 
+def kernel_row(**figures: float) -> dict[str, object]:
+    return {"codec": "8bit", "kernel": "encode", "is_of_default_plan": False, **figures}
+
+
 def on_card() -> Findings:
     return Findings(is_mock_gpu=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
 
@@ -90,7 +94,7 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     relaxed = Training("relaxc run", steps, summary.as_record(), [])
     findings = on_card()
     findings.comparisons = [Comparison("a link", [], [ddp, relaxed, Training("failed at once", [], None, [])])]
-    findings.kernels = [{"codec": "8bit", "kernel": "encode", "milliseconds": 0.25, "speed": 1.2, "bandwidth": 0.75}]
+    findings.kernels = [kernel_row(milliseconds=0.25, speed=1.2, bandwidth=0.75)]
     lines = page([findings], is_complete=True).splitlines()
     assert lines[0] == "# relaxc on 2 x L4" and not any("real GPU" in line for line in lines)
     assert {
@@ -130,9 +134,10 @@ class Programs:
         _python, _option, module, *arguments = commands[0].arguments
         if module == self.failing:
             raise PartFailed("g++ has crashed")
-        slow_kernel = {"codec": "8bit", "kernel": "encode", "milliseconds": 9, "speed": 0.1, "bandwidth": 0.05}
-        if result := {"facts": on_card().facts, "kernel_speed": [slow_kernel]}.get(module.rpartition(".")[2]):
-            Path(arguments[-1]).write_bytes(msgspec.json.encode(result))
+        if module.endswith(".kernel_speed"):
+            return json.dumps(kernel_row(milliseconds=9, speed=0.1, bandwidth=0.05))
+        if module.endswith(".facts"):
+            Path(arguments[-1]).write_bytes(msgspec.json.encode(on_card().facts))
         return "ok self-test passed"
 
     def train(self, commands: list[Command], log: Path, _limit: float) -> None:

@@ -146,9 +146,9 @@ class Check:
 
     def _kernels(self, log: Path) -> str:
         _require_gpus(self.own)
-        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_mock_gpu else 25_000_000
-        self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements, file)
-        self.own.kernels = msgspec.json.decode(file.read_bytes())
+        elements = 4096 if self.own.is_mock_gpu else 25_000_000
+        lines = self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements).splitlines()
+        self.own.kernels = [msgspec.json.decode(line) for line in lines if line.startswith('{"')]
         return f"{len(self.own.kernels)} kernels have run on {elements:,} elements"
 
     def _sanitize(self, tool: str, log: Path) -> str:

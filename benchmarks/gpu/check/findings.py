@@ -58,5 +58,5 @@ class Findings(msgspec.Struct):
     outcomes: list[Outcome] = []
     facts: Facts | None = None
     doctor: str = ""
-    kernels: list[dict[str, str | float]] = []
+    kernels: list[dict[str, str | bool | float]] = []
     comparisons: list[Comparison] = []

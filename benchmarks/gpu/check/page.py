@@ -127,7 +127,7 @@ def _host(host: Findings, rank: int, hosts: Sequence[Findings]) -> Iterator[str]
         rows = [
             (
                 f"`{row['codec']}`",
-                row["kernel"],
+                f"{row['kernel']}, in a default plan" if row["is_of_default_plan"] else row["kernel"],
                 *(f"{row[name]:.3g}" for name in ("milliseconds", "speed", "bandwidth")),
             )
             for row in host.kernels
