@@ -9,6 +9,7 @@ from typing import Any
 import loops
 import pytest
 import torch
+from families import FAMILIES
 from pool import Pool
 from torch import nn
 
@@ -269,3 +270,21 @@ def captured(rank: int, workers: int) -> str:
 def test_a_step_captured_in_a_cuda_graph(pool: Pool) -> None:
     for said in pool.run(captured, 1):
         assert "in whose replay no hook runs" in said
+
+
+def with_captured_step(rank: int, workers: int, spec: str, is_refused: bool) -> None:
+    model = loops.mlp()
+    relaxed = loops.plan(spec).attach(model, optimizer := loops.sgd(model))
+    loops.loss(model, loops.batch(rank, 0)).backward()
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("relaxc.attach.step_hooks.is_capturing", lambda: True)
+        if is_refused:
+            assert "optimizer.step() is captured" in loops.refused("RX0631", optimizer.step)
+        else:
+            optimizer.step()
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_graph_of_only_the_optimizers_step_is_refused_if_the_plan_has_a_part_in_it(pool: Pool, family: str) -> None:
+    pool.run(with_captured_step, 2, FAMILIES[family], family not in ("exact", "compressed"))
