@@ -58,6 +58,9 @@ def fail(how: str) -> None:
     """`killed` closes the sockets, `stopped` leaves them open, and `hangs` even answers the failure detector."""
     if how == "hangs":
         time.sleep(1000)
+    if how == "raises":
+        time.sleep(1)  # The others then wait in the backend.
+        raise RuntimeError("out of memory")
     os.kill(os.getpid(), signal.SIGKILL if how == "killed" else signal.SIGSTOP)
 
 
@@ -112,17 +115,16 @@ def train_until_the_error(rank: int, _workers: int, spec: str, transport: str, h
 def test_the_others_name_the_lost_worker_and_keep_their_weights(
     pool: Pool, family: str, transport: str, how: str
 ) -> None:
-    gpu.needs_devices(WORKERS)
     for error in pool.run(train_until_the_error, WORKERS, SPECS[family], transport, how, failing=1):
         assert "RX0603" in error and "rank 2" in error, error
 
 
-def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
+def connect_until_the_error(rank: int, _workers: int, absent: int, how: str) -> str:
     model, optimizer, plan = prepared(rank, SPECS["exact"])
     failing = patch("relaxc.comm.transport._make_group", lambda *_: fail(how))
     wait, limit = nccl._wait_until, timedelta(seconds=CONNECT_TIMEOUT if how == "hangs" else HANG)
     with (
-        failing if rank == WORKERS - 1 else nullcontext(),
+        failing if rank == absent else nullcontext(),
         patch.object(nccl, "_wait_until", lambda condition, groups: wait(condition, replace(groups, timeout=limit))),
         pytest.raises(ExchangeError) as raised,
     ):
@@ -132,9 +134,15 @@ def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
 
 @pytest.mark.parametrize(("how", "said"), [("killed", "rank 2 is lost"), ("hangs", f"within {CONNECT_TIMEOUT} s")])
 def test_connecting_over_nccl_ends_if_a_worker_stays_away(pool: Pool, how: str, said: str) -> None:
-    gpu.needs_devices(WORKERS)
-    for error in pool.run(connect_until_the_error, WORKERS, how, failing=1):
+    for error in pool.run(connect_until_the_error, WORKERS, WORKERS - 1, how, failing=1):
         assert "RX0691" in error and said in error, error
+
+
+def test_connecting_over_nccl_ends_if_rank_0_fails_before_it_has_sent_its_id(pool: Pool) -> None:
+    """The backend of each other rank would wait for this id four times as long as `pool.run` does."""
+    for error in pool.run(connect_until_the_error, WORKERS, 0, "raises"):
+        assert "RX0691" in error and "out of memory" in error, error
+    pool.close()  # The workers still have a thread that waits.
 
 
 def train_as_a_member(
@@ -143,7 +151,7 @@ def train_as_a_member(
     """Return the average of the weights, some iterations after the others have gone on alone."""
     model, optimizer, plan = prepared(rank, spec)
     dist.destroy_process_group()
-    os.environ["LOCAL_RANK"] = str(rank)  # torch takes the GPU of an NCCL group from this variable
+    os.environ["LOCAL_RANK"] = str(rank + 1)  # torch alone would give an NCCL group the wrong GPU
     membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, backend=backend)
     relaxed = plan.attach(model, optimizer, membership=membership, offload=offload)
     assert relaxed.stats()["transport"] == "gloo"
@@ -181,7 +189,6 @@ def test_an_aborted_iteration_leaves_no_race(
     pool: Pool, store: dist.TCPStore, family: str, backend: str, how: str
 ) -> None:
     """A membership uses Gloo, whatever the backend of the user's group is."""
-    gpu.needs_devices(WORKERS)
     first, second = pool.run(train_as_a_member, WORKERS, SPECS[family], backend, how, store.port, failing=1)
     assert first == second
 
