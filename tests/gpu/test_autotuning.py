@@ -259,7 +259,6 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
 def test_the_run_hands_over_and_goes_back_with_equal_replicas(
     pool: Pool, wrap: Callable, hosts: str, name: str, used: str
 ) -> None:
-    gpu.needs_devices(len(hosts))
     transports, tensors = zip(*pool.run(hand_over, len(hosts), wrap, hosts, name), strict=True)
     if wrap is fsdp:
         pool.close()
@@ -285,7 +284,6 @@ def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_the_plan_is_built_for_the_gpu_and_ddp_goes_on_if_nccl_fails(pool: Pool, fails: bool) -> None:
-    gpu.needs_devices(2)
     (tensors, lines), (others, _) = pool.run(switch_with_real_build, 2, fails)
     loops.same(tensors, others)
     assert any("out of memory" in line for line in lines) == fails, lines
@@ -307,7 +305,6 @@ def with_late_rank(rank: int, _workers: int) -> list[torch.Tensor]:
 
 def test_a_plan_connects_and_closes_while_a_late_rank_calls_synchronize(pool: Pool) -> None:
     """A launch outside of the script's order would wait for rank 1, and `synchronize()` would wait for that launch."""
-    gpu.needs_devices(2)
     loops.same(*pool.run(with_late_rank, 2))
 
 
@@ -325,7 +322,6 @@ def on_side_stream(_rank: int, _workers: int, trains_on_it: bool) -> tuple[str, 
 
 @pytest.mark.parametrize("trains_on_it", [False, True])
 def test_a_script_that_trains_on_a_side_stream_stays_with_torch(pool: Pool, trains_on_it: bool) -> None:
-    gpu.needs_devices(2)
     plan, lines = pool.run(on_side_stream, 2, trains_on_it)[0]
     assert (plan == "allreduce") == any("side stream" in line for line in lines) == trains_on_it
 
@@ -353,7 +349,6 @@ def memory_in_turn(_rank: int, _workers: int) -> list[int]:
 
 
 def test_a_plan_takes_memory_beside_the_buckets_of_ddp_and_the_return_frees_it(pool: Pool) -> None:
-    gpu.needs_devices(2)
     for before, with_plan, after in pool.run(memory_in_turn, 2):
         print(before, with_plan, after)
         assert before < with_plan < before + BUCKET_BYTES

@@ -24,7 +24,6 @@ def compare_with_cpu(rank: int, _workers: int, hosts: str, way: str) -> None:
 @pytest.mark.also_mock_nccl
 @pytest.mark.parametrize(("hosts", "way"), [("ab", "one rank offloads"), ("ab", "nccl"), ("aab", "nccl")])
 def test_the_means_have_the_bits_of_the_cpu(pool: Pool, hosts: str, way: str) -> None:
-    gpu.needs_devices(len(hosts))
     pool.run(compare_with_cpu, len(hosts), hosts, way)
 
 

@@ -65,7 +65,6 @@ def over_nccl(rank: int, workers: int, spec: str) -> tuple[list[bytes], gpu.Coun
 def test_over_nccl(name: str, pool: Pool) -> None:
     """Routes and codecs that no spec of the library has. A sum of more than two floats has no fixed order."""
     workers = 2 if name == "dense" else 3
-    gpu.needs_devices(workers)
     wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES)
     for (found, counts), of_cpu in zip(pool.run(over_nccl, workers, SPECS[name]), wanted, strict=True):
         assert found == of_cpu

@@ -34,7 +34,6 @@ def ways_over_nccl(rank: int, _workers: int, dtype: torch.dtype, ranks: list[int
 def test_each_way_has_the_bits_of_the_wrapper(
     pool: Pool, dtype: torch.dtype, workers: int, ranks: list[int] | None
 ) -> None:
-    gpu.needs_devices(workers)
     pool.run(ways_over_nccl, workers, dtype, ranks)
 
 
@@ -54,7 +53,6 @@ def beside_other_calls(rank: int, _workers: int) -> None:
 @pytest.mark.parametrize("_nccl", ["real", pytest.param("mock", marks=pytest.mark.mock_nccl)])
 def test_all_ranks_launch_asynchronous_calls_in_one_order(pool: Pool, _nccl: str) -> None:
     """The mock NCCL reports ranks that launch in different orders."""
-    gpu.needs_devices(2)
     pool.run(beside_other_calls, 2)
 
 
@@ -71,5 +69,4 @@ def loses_peer(rank: int, _workers: int) -> None:
 
 
 def test_a_lost_peer_raises_a_runtime_error(pool: Pool) -> None:
-    gpu.needs_devices(2)
     pool.run(loses_peer, 2, failing=1)

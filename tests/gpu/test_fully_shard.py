@@ -46,7 +46,6 @@ def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> No
 
 @pytest.mark.parametrize("family", [family for family in gpu.FAMILIES if family != "asynchronous"])
 def test_a_sharded_model_trains_and_resumes_as_on_the_cpu(family: str, pool: Pool, tmp_path: Path) -> None:
-    gpu.needs_devices(4)
     pool.run(compare_with_cpu, 4, family, tmp_path)
 
 
@@ -73,7 +72,6 @@ def beside_fsdp(rank: int, _workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", ["relax gradients", "relax gradients { compress = quadratic }"])
 def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -> None:
     """The mock GPU reports a race between streams, and the mock NCCL reports ranks that launch in different orders."""
-    gpu.needs_devices(4)
     pool.run(beside_fsdp, 4, spec)
 
 
@@ -101,7 +99,6 @@ def offloaded_gradients(rank: int, workers: int, passes: int) -> None:
 
 @pytest.mark.parametrize("passes", [1, 2])
 def test_a_plan_gets_offloaded_gradients_only_after_their_copy(pool: Pool, passes: int) -> None:
-    gpu.needs_devices(2)
     pool.run(offloaded_gradients, 2, passes)
 
 
@@ -124,7 +121,6 @@ def offloaded_consensus(rank: int, workers: int) -> None:
 
 def test_consensus_swaps_offloaded_weights_only_after_their_copy(pool: Pool) -> None:
     """The script reads the results of its passes late, so FSDP may still be copying the weights to the GPU."""
-    gpu.needs_devices(2)
     pool.run(offloaded_consensus, 2)
 
 
@@ -145,5 +141,4 @@ def with_two_roots(rank: int, workers: int, spec: str) -> None:
 
 @pytest.mark.parametrize("family", ["exact", "compressed"])
 def test_a_bucket_waits_for_the_streams_of_all_roots(pool: Pool, family: str) -> None:
-    gpu.needs_devices(2)
     pool.run(with_two_roots, 2, gpu.FAMILIES[family])

@@ -70,7 +70,6 @@ def train_and_count(rank: int, _workers: int, spec: str, hosts: str) -> None:
     ("family", "hosts"), [*((family, "aab") for family in DELAYED | UNDELAYED), ("late updates", "abca")]
 )
 def test_gloo_carries_only_the_bytes_of_the_link(pool: Pool, family: str, hosts: str) -> None:
-    gpu.needs_devices(len(hosts))
     pool.run(train_and_count, len(hosts), (DELAYED | UNDELAYED)[family], hosts)
 
 
@@ -93,12 +92,10 @@ def resume(_rank: int, workers: int, spec: str) -> None:
 
 @pytest.mark.parametrize("family", ["ring", "late updates"])
 def test_a_follower_resumes_with_the_results_that_its_leader_has_saved(pool: Pool, family: str) -> None:
-    gpu.needs_devices(3)
     pool.run(resume, 3, DELAYED[family])
 
 
 def test_a_follower_resumes_with_a_result_that_is_read_at_once_and_later(pool: Pool) -> None:
-    gpu.needs_devices(3)
     pool.run(resume, 3, READ_TWICE)
 
 
@@ -119,6 +116,5 @@ def train_until_the_error(rank: int, _workers: int, hosts: str) -> str:
 @pytest.mark.also_mock_nccl
 @pytest.mark.parametrize("hosts", ["aab", "abb"], ids=["other host", "follower"])
 def test_a_lost_process_ends_the_broadcast(pool: Pool, hosts: str) -> None:
-    gpu.needs_devices(3)
     for error in pool.run(train_until_the_error, 3, hosts, failing=1):
         assert "RX0603" in error and "rank 2" in error, error

@@ -81,8 +81,7 @@ def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: P
     on_cpu = Loop(spec, habit, torch.device("cpu"), "gloo")
     on_cpu.run(range(ITERATIONS))
     wanted = on_cpu.finish()
-    can_use_nccl = family != "asynchronous" and torch.cuda.device_count() >= workers
-    for transport in ["gloo", "nccl"] if can_use_nccl else ["gloo"]:
+    for transport in ["gloo"] if family == "asynchronous" else ["gloo", "nccl"]:
         found = on_gpu(spec, habit, device, transport, folder / transport)
         if family == "asynchronous":
             loops.close(found, wanted, 0.5)  # the timing decides who meets whom
@@ -139,7 +138,6 @@ def compare_wrapper_with_cpu(_rank: int, _workers: int, family: str, habit: str)
     ],
 )
 def test_the_wrapper_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool) -> None:
-    gpu.needs_devices(2)
     pool.run(compare_wrapper_with_cpu, 2, family, habit)
 
 

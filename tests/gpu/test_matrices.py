@@ -70,7 +70,6 @@ def within_the_tolerance(rank: int, workers: int, spec: str) -> None:
 
 
 def test_over_nccl_all_workers_have_the_same_bits_within_the_tolerance(pool: Pool) -> None:
-    gpu.needs_devices(3)
     pool.run(within_the_tolerance, 3, f"relax gradients for ndim < 2\n{LOWRANK}")
 
 
@@ -84,7 +83,6 @@ def in_other_orders(rank: int, workers: int, absent: str) -> None:
 @pytest.mark.parametrize("absent", ["b", pytest.param("d", marks=pytest.mark.mock_nccl)])
 def test_a_program_and_the_gradient_exchange_launch_in_one_order(pool: Pool, absent: str) -> None:
     """The ranks get their gradients in opposite orders, and rank 1 lacks one. The mock NCCL reports a wrong order."""
-    gpu.needs_devices(2)
     pool.run(in_other_orders, 2, absent)
 
 
@@ -107,7 +105,6 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
 @pytest.mark.parametrize("name", ["low_rank", "own update"])
 def test_a_step_that_measures_no_norms_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
     """torch raises an error if the CPU waits."""
-    gpu.needs_devices(2)
     pool.run(without_a_wait, 2, MATRIX_SPECS.get(name, name))
 
 
@@ -133,7 +130,6 @@ def with_zeros_and_a_spike(rank: int, workers: int) -> None:
 
 
 def test_low_rank_keeps_zeros_and_drops_a_spike(pool: Pool) -> None:
-    gpu.needs_devices(2)
     pool.run(with_zeros_and_a_spike, 2)
 
 
@@ -173,5 +169,4 @@ def in_batches(rank: int, workers: int) -> None:
 
 
 def test_equal_shapes_of_different_buckets_form_a_batch(pool: Pool) -> None:
-    gpu.needs_devices(2)
     pool.run(in_batches, 2)

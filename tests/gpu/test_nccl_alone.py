@@ -77,7 +77,6 @@ def with_named_spec(rank: int, _workers: int, hosts: str, how: str) -> list[str]
 
 @pytest.mark.parametrize(("hosts", "how"), [("ab", "firewall"), ("aabb", "no interface")])
 def test_a_named_spec_has_the_same_bits_without_gloo(pool: Pool, hosts: str, how: str) -> None:
-    gpu.needs_devices(len(hosts))
     lines = pool.run(with_named_spec, len(hosts), hosts, how)[0]
     assert sum("over NCCL, since Gloo can't connect the workers" in line for line in lines) == 1, lines
 
@@ -97,7 +96,6 @@ def in_automatic_mode(rank: int, _workers: int) -> list[torch.Tensor]:
 
 
 def test_the_autotuner_switches_without_gloo(pool: Pool) -> None:
-    gpu.needs_devices(2)
     loops.same(*pool.run(in_automatic_mode, 2))
 
 
@@ -111,5 +109,4 @@ def refused(rank: int, _workers: int, on_gpu: bool) -> None:
 
 @pytest.mark.parametrize("on_gpu", [True, False], ids=["one worker asks for Gloo", "the model is on the CPU"])
 def test_all_workers_raise_an_error_if_one_needs_gloo(pool: Pool, on_gpu: bool) -> None:
-    gpu.needs_devices(2)
     pool.run(refused, 2, on_gpu)

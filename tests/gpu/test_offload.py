@@ -241,5 +241,4 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
 
 @pytest.mark.parametrize("family", ["compressed", "DiLoCo"])
 def test_a_sharded_model_offloads_with_the_same_bits(family: str, pool: Pool, tmp_path: Path) -> None:
-    gpu.needs_devices(4)
     pool.run(sharded_replicas, 4, FAMILIES[family], tmp_path)

@@ -52,7 +52,6 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
 
 @pytest.mark.parametrize("spec", ["relax gradients { compress = quadratic }", "relax updates { every = 2 }"])
 def test_a_replica_receives_the_state_shard_by_shard(pool: Pool, spec: str) -> None:
-    gpu.needs_devices(4)
     store = serve(0)
     weights = pool.run(join_late, 4, spec, f"127.0.0.1:{store.port}", [free_port(), free_port()])
     assert weights[:2] == weights[2:]

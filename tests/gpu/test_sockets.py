@@ -50,7 +50,6 @@ def compare_with_cpu(rank: int, _workers: int, folder: Path) -> None:
 
 
 def test_delayed_gossip_from_a_compiled_folder_gives_the_bits_of_the_cpu(socket_pool: Pool, tmp_path: Path) -> None:
-    gpu.needs_devices(4)
     architecture = "sm_{}{}".format(*torch.cuda.get_device_capability())
     options = ["--target", "cpu,cuda", "--arch", architecture, "-o", tmp_path / "plan"]
     spec = "compress=8bit, topology=ring, delay=2"
@@ -62,7 +61,6 @@ def test_delayed_gossip_from_a_compiled_folder_gives_the_bits_of_the_cpu(socket_
 @pytest.mark.parametrize(("kind", "options"), [("ddp", ""), ("hsdp", ""), ("zero", "--shards host")])
 def test_the_default_switches_to_a_plan_on_a_slow_link(kind: str, options: str) -> None:
     """The link, the times, the build and the connection are real. The trial may end either way."""
-    gpu.needs_devices(4)
     with with_deepspeed():  # On a busy machine the store answers so late that the plan would take Gloo.
         found = launch(f"--transport nccl {options}", "torch._dynamo", UNTIL_TRIAL, [kind], network="1Mbps")[kind]
     assert re.search(r"a step takes .* with \w+_bits", found["log"]), found["log"]

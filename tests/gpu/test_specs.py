@@ -59,7 +59,7 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
     has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
     uses_arithmetic_of_torch = uses_adam or plan.manifest.has_matrices  # a real card rounds it differently
     ways = [{"transport": "gloo"}, {"offload": True}]
-    if not nccl_unsupported_reason(plan.manifest) and torch.cuda.device_count() >= workers:
+    if not nccl_unsupported_reason(plan.manifest):
         ways.append({"transport": "nccl"})
     wanted, _ = train(plan, uses_adam, "cpu")
     for options in ways:

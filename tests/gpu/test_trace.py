@@ -71,8 +71,6 @@ def train_out_of_order(rank: int, _workers: int, is_traced: bool) -> tuple[list[
 
 
 def test_without_a_trace_the_workers_connect_again_over_nccl_with_the_same_bits(pool: Pool) -> None:
-    if torch.cuda.device_count() < 2:
-        pytest.skip("NCCL needs a GPU for each worker")
     observed, traced = (pool.run(train_out_of_order, 2, is_traced) for is_traced in (False, True))
     assert observed == traced and observed[0][:2] == ([0], "nccl")
 
@@ -86,7 +84,6 @@ def with_other_branches(rank: int, workers: int, family: str) -> None:
     ("family", "workers"), [*((family, 2) for family in FAMILIES), ("compressed", 4), ("diloco", 4)]
 )
 def test_the_first_pass_changes_the_roles_over_nccl(pool: Pool, family: str, workers: int) -> None:
-    gpu.needs_devices(workers)
     pool.run(with_other_branches, workers, family)
 
 

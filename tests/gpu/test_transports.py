@@ -92,7 +92,6 @@ def chosen(rank: int, _workers: int, backend: str, spec: str, of_last_rank: dict
 def test_all_workers_take_the_transport_that_the_log_names(
     pool: Pool, backend: str, spec: str, of_last_rank: dict[str, Any], said: str
 ) -> None:
-    gpu.needs_devices(2)
     results = pool.run(chosen, 2, backend, spec, of_last_rank)
     assert f" on 2 workers over {said}" in results[0][1]
     for transport, _, nccl_launches in results:
@@ -135,7 +134,6 @@ def synchronize_before_the_peer_sends(rank: int, _workers: int, spec: str) -> No
 
 @pytest.mark.parametrize("family", HIDING)
 def test_synchronize_does_not_wait_for_an_exchange_that_the_plan_hides(pool: Pool, family: str) -> None:
-    gpu.needs_devices(3)
     pool.run(synchronize_before_the_peer_sends, 3, HIDING[family])
 
 
@@ -152,7 +150,6 @@ def transport_on(rank: int, _workers: int, hosts: str, spec: str) -> str:
     [("ab", "exact"), ("ab", "compressed"), ("ab", "local steps"), ("ab", "gossip"), ("aa", "delayed")],
 )
 def test_nccl_stays_without_a_delay_and_within_a_host(pool: Pool, hosts: str, family: str) -> None:
-    gpu.needs_devices(2)
     assert pool.run(transport_on, 2, hosts, FAMILIES[family]) == ["nccl"] * 2
 
 
@@ -162,7 +159,6 @@ def refused(_rank: int, _workers: int) -> None:
 
 
 def test_nccl_is_refused_where_it_is_unsafe(pool: Pool) -> None:
-    gpu.needs_devices(2)
     pool.run(refused, 2)
 
 
@@ -194,7 +190,6 @@ def among_own_collectives(rank: int, _workers: int, spec: str) -> list[bytes]:
 def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool, family: str) -> None:
     """The mock NCCL reports launches whose order differs between ranks. A sum of two values has the same bits in any
     order."""
-    gpu.needs_devices(2)
     for over_nccl, over_gloo in pool.run(among_own_collectives, 2, FAMILIES[family]):
         assert over_nccl == over_gloo
 
@@ -216,7 +211,6 @@ def launches_after_backward(rank: int, _workers: int) -> int:
 
 
 def test_a_direct_sum_of_hosts_is_launched_before_the_loop_goes_on(pool: Pool) -> None:
-    gpu.needs_devices(3)
     assert pool.run(launches_after_backward, 3) == [0] * 3
 
 

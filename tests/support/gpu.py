@@ -31,14 +31,24 @@ FAMILIES = {
 """One spec of each family. Tests that share specs also share the time for compiling their kernels."""
 
 
+MOST_RANKS = 4
+"""With fewer GPUs than this, the ranks of a test may share one."""
+
+
 def needs_devices(count: int) -> None:
-    """Skip the test if the machine has fewer GPUs. NCCL needs one for each rank."""
-    if not IS_MOCK and torch.cuda.device_count() < count:
+    """Skip the test if the machine has fewer GPUs. Only a test whose ranks don't call `use_device` needs this."""
+    if torch.cuda.device_count() < count:
         pytest.skip(f"needs {count} GPUs")
+
+
+def shares_devices() -> bool:
+    return torch.cuda.device_count() < MOST_RANKS
 
 
 def use_device(rank: int) -> torch.device:
     """Make the rank's GPU the current one, and return it. Ranks share GPUs if there are too few."""
+    if shares_devices():  # NCCL allows that if the ranks seem to be on different hosts. It then uses TCP.
+        os.environ.update(NCCL_HOSTID=f"process{os.getpid()}", NCCL_NET="Socket", NCCL_MNNVL_ENABLE="0")
     device = torch.device("cuda", rank % torch.cuda.device_count())
     torch.cuda.set_device(device)
     return device
@@ -67,6 +77,7 @@ def through_sockets(host: str, interface: str = "lo") -> Iterator[None]:
     NCCL reads its variables once, so this process must not have used NCCL outside of such a block (see `socket_pool`).
     """
     log = _log_of_nccl()
+    host += f"-{os.getpid()}" if shares_devices() else ""
     os.environ.update(NCCL_HOSTID=host, NCCL_NET="Socket", NCCL_MNNVL_ENABLE="0", NCCL_SOCKET_IFNAME=f"={interface}")
     os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=f"/proc/self/fd/{log.fileno()}")
     log.read()
