@@ -48,7 +48,7 @@ class Optimizers:
 class Oracle(Interpreter):
     """Interprets a case for one shard of each worker. A model that isn't sharded has the single shard 0.
 
-    The language doesn't define which steps a loop skips after a non-finite gradient, or which gradients relaxc replaces
+    The language doesn't define which steps a loop skips after a non-finite gradient, or which elements relaxc replaces
     by zeros (worker/shared_skips.py). So the oracle takes these two decisions from the real workers.
     """
 
@@ -83,4 +83,6 @@ class Oracle(Interpreter):
             if seen.is_skipped[index] or (self.has_bad_input and seen.is_zero[index]):
                 scope.grad[worker] = scope.tensor(0.0)
                 scope.has_gradient[worker] &= not seen.is_skipped[index]
+            elif self.has_bad_input:
+                scope.grad[worker] = np.where(np.isfinite(scope.grad[worker]), scope.grad[worker], 0)
         yield from run

@@ -1,0 +1,86 @@
+"""Finds and removes the elements that make the norm of local gradients non-finite, and puts one of them back later."""
+
+import math
+from collections.abc import Iterable, Mapping
+from functools import reduce
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
+
+INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+LARGEST_ELEMENT = 2.0**64
+"""The square of an element of this size overflows in f32."""
+LARGEST_REST = 1e9
+"""If the other elements have a larger norm, the whole batch was a spike, which a loop that skips must not apply."""
+KINDS = (-1.0, 1.0, -math.inf, math.inf, math.nan)
+"""The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others."""
+
+Gradients = Mapping[int, torch.Tensor]
+"""Gradients by the indices of their parameters."""
+
+
+class BadElement(NamedTuple):
+    """An index into KINDS, the index of a parameter, and a flat index. The larger of two is of the worse kind."""
+
+    kind: int = 0
+    parameter: int = 0
+    element: int = 0
+
+    def write(self, gradients: Gradients) -> None:
+        view = self.view(gradients)
+        view.fill_(KINDS[self.kind] * torch.finfo(view.dtype).max)
+
+    def view(self, gradients: Gradients) -> torch.Tensor:
+        """Return this element, or the first one of all if this worker has no gradient for its parameter."""
+        has_gradient = self.parameter in gradients
+        gradient = gradients[self.parameter] if has_gradient else next(iter(gradients.values()))
+        return gradient[np.unravel_index(self.element if has_gradient else 0, gradient.shape)]
+
+
+def kind_of(value: float) -> int:
+    return KINDS.index(math.nan) if math.isnan(value) else 2 * math.isinf(value) + (value > 0)
+
+
+def remove_bad_elements(gradients: Gradients) -> BadElement | None:
+    """If the norm isn't finite, set the bad elements to zero and return the worst one. This waits for the device."""
+    if _norm(gradients.values(), 2).isfinite():
+        return None
+    peaks = torch.stack([gradient.abs().max() for gradient in gradients.values()])
+    parameter = list(gradients)[peaks.argmax()]  # NaN counts as the largest.
+    element = int(gradients[parameter].abs().argmax())
+    worst = BadElement(kind_of(float(gradients[parameter].flatten()[element])), parameter, element)
+    for gradient, peak in zip(gradients.values(), peaks.tolist(), strict=True):
+        if not peak < LARGEST_ELEMENT:
+            gradient.masked_fill_(~(gradient.abs() < LARGEST_ELEMENT), 0)
+    if not _norm(gradients.values(), 2) < LARGEST_REST:
+        for gradient in gradients.values():
+            gradient.zero_()
+    return worst
+
+
+def zero_unless_finite(gradients: Gradients) -> torch.Tensor:
+    """Set all elements to zero unless their norm is finite. Nothing waits for the device.
+
+    Returns the largest magnitude that was removed, or else 0, on the device.
+    """
+    is_finite, peak = _norm(gradients.values(), 2).isfinite(), _norm(gradients.values(), math.inf)
+    for part in _by_dtype(gradients.values()):
+        integer = INTEGERS[part[0].itemsize]  # as a float, NaN times zero would be NaN
+        multiply_each([gradient.view(integer) for gradient in part], is_finite.to(integer))
+    return peak.masked_fill(is_finite, 0)
+
+
+def _norm(gradients: Iterable[torch.Tensor], order: float) -> torch.Tensor:
+    """Return the largest of the norms of each dtype."""
+    norms: list[torch.Tensor] = [torch.stack(norm_of_each(part, order)).norm(order) for part in _by_dtype(gradients)]
+    return reduce(torch.maximum, norms)
+
+
+def _by_dtype(gradients: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
+    parts: dict[torch.dtype, list[torch.Tensor]] = {}
+    for gradient in gradients:
+        parts.setdefault(gradient.dtype, []).append(gradient)
+    return parts.values()

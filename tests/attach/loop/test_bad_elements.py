@@ -1,0 +1,170 @@
+"""With each family of specs, a loop's repair of bad gradient elements works as with DDP, and spoils no other element."""
+
+import math
+import random
+from collections.abc import Callable
+from functools import cache
+from typing import NamedTuple
+from unittest.mock import Mock, patch
+
+import loops
+import pytest
+import torch
+from cases import short_or_full
+from families import FAMILIES
+from log_lines import warned
+from pool import Pool
+from torch import nn
+from weak_rows import Weights
+
+import relaxc
+
+ROWS, COLUMNS, BLOCK = 96, 128, 4096
+SIZES = {"matrix": ROWS * COLUMNS, "vector": 50}
+STEPS, LAST_RARE_STEP = 36, 12
+SPIKE = 1e25
+"""This number is finite, and its square overflows."""
+KINDS = {
+    "nan_to_num": (math.nan, math.inf, -math.inf),
+    "clip by value": (math.inf, -math.inf, SPIKE),
+    "clip by norm": (SPIKE, -SPIKE),
+    "skip": (math.nan, math.inf, -math.inf, SPIKE),
+}
+"""For each repair, the values that it survives with DDP."""
+SPECS = FAMILIES | {
+    "compressed": "two_bits",
+    "delayed and compressed": "relax gradients { compress = fitted(4), feedback = capped, delay = 1 }",
+    "late updates": "late_updates",
+}
+"""A codec with a scale for each block, such as that of FAMILIES, makes the whole block non-finite."""
+
+
+class Damage(NamedTuple):
+    repair: str
+    value: float
+    name: str
+    places: list[int]
+    steps: range | list[int]
+    ranks: tuple[int, ...]
+
+
+def drawn(seed: int) -> Damage:
+    draw, repair = random.Random(seed), list(KINDS)[seed % len(KINDS)]
+    value, name = draw.choice(KINDS[repair]), draw.choice(["matrix", "matrix", "vector"])
+    size, block = SIZES[name], BLOCK * draw.randrange(2)
+    places = [[draw.randrange(size)], draw.sample(range(size), size // 10)]
+    if name == "matrix":
+        places += [range(COLUMNS, 2 * COLUMNS), range(3, size, COLUMNS), range(block, block + BLOCK), range(2 * BLOCK)]
+    is_rare = repair == "skip" or abs(value) == SPIKE  # A spike sets the quantization step of its block.
+    steps = draw.sample(range(LAST_RARE_STEP), 3) if is_rare else range(draw.randrange(4), STEPS, draw.randint(1, 3))
+    return Damage(repair, value, name, list(draw.choice(places)), steps, draw.choice([(0,), (1,), (0, 1)]))
+
+
+def is_repaired(module: nn.Module, repair: str) -> bool:
+    """Repair the gradients, and return whether the loop uses them."""
+    if repair == "nan_to_num":
+        for weight in module.parameters():
+            weight.grad.nan_to_num_(0, 0, 0)
+    elif repair == "clip by value":
+        nn.utils.clip_grad_value_(module.parameters(), 2)
+    elif repair == "clip by norm":
+        nn.utils.clip_grad_norm_(module.parameters(), 200)
+    return repair != "skip" or bool(nn.utils.get_total_norm([p.grad for p in module.parameters()]).isfinite())
+
+
+def train(rank: int, spec: str | None, damage: Damage, prepare: Callable = id) -> tuple[torch.Tensor, int]:
+    """Pull the weights from 0 to targets of about 1. Return the errors of the undamaged ones, and the skipped steps."""
+    module = Weights(matrix=torch.zeros(ROWS, COLUMNS), vector=torch.zeros(SIZES["vector"]))
+    optimizer, skipped = torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.7), 0
+    relaxed = spec and loops.plan(spec).attach(module, optimizer)
+    model = module if relaxed else nn.parallel.DistributedDataParallel(module)
+    prepare(relaxed)
+    torch.manual_seed(0)
+    targets = {name: torch.randn(p.shape).sign() + torch.randn(p.shape) / 8 for name, p in module.named_parameters()}
+    for step in range(STEPS):
+        given = {name: p.detach() - targets[name] for name, p in module.named_parameters()}
+        if rank in damage.ranks and step in damage.steps:
+            given[damage.name].view(-1)[damage.places] = damage.value
+        model(given).backward()
+        if not (is_used := is_repaired(module, damage.repair)):
+            skipped += 1
+            optimizer.zero_grad()
+        if is_used or "delay" in (spec or ""):  # A delayed gradient needs a step after each pass.
+            optimizer.step()
+        optimizer.zero_grad()
+    if relaxed:
+        relaxed.detach()
+    errors = {name: (p.detach() - targets[name]).abs().flatten() for name, p in module.named_parameters()}
+    assert all(each.isfinite().all() for each in errors.values()), damage._replace(places=[])
+    errors[damage.name][damage.places] = 0
+    return torch.cat(list(errors.values())), skipped
+
+
+@cache
+def with_ddp(rank: int, seed: int) -> tuple[torch.Tensor, int]:
+    return train(rank, None, drawn(seed))
+
+
+def compare_with_ddp(rank: int, _workers: int, spec: str, seeds: range) -> None:
+    for seed in seeds:
+        (errors, skipped), (of_ddp, skipped_by_ddp) = train(rank, spec, drawn(seed)), with_ddp(rank, seed)
+        assert errors.max() < of_ddp.max() + 0.3, (seed, errors.max())
+        assert skipped == skipped_by_ddp or spec == FAMILIES["asynchronous"], seed
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "family", [f if f in ("compressed", "local") else pytest.param(f, marks=pytest.mark.slow) for f in SPECS]
+)
+def test_the_other_elements_train_as_with_ddp(pool: Pool, family: str) -> None:
+    pool.run(compare_with_ddp, 2, SPECS[family], range(short_or_full(4, 12)))
+
+
+def with_spike(rank: int, _workers: int, scale: float) -> float:
+    """Return the largest weight of a loop that skips a batch whose gradients are all large, and doesn't clip."""
+    model = loops.mlp()
+    optimizer = loops.sgd(model, lr=0.01)
+    relaxed = loops.plan("late_updates").attach(model, optimizer)
+    for step in range(16):
+        (loops.loss(model, loops.batch(rank, step)) * (scale if (rank, step) == (1, 2) else 1)).backward()
+        if is_repaired(model, "skip"):
+            optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return max(float(weight.abs().max()) for weight in loops.weights(model))
+
+
+@pytest.mark.parametrize("scale", [1e20, 1e22, 1e38])
+def test_a_loop_that_skips_applies_no_part_of_a_spike(pool: Pool, scale: float) -> None:
+    assert max(pool.run(with_spike, 2, scale)) < 1
+
+
+def as_on_a_gpu(relaxed: relaxc.AttachedPlan) -> None:
+    """Let the worker check its gradients as it does where a look at them would wait for the device."""
+    (skips,) = relaxed._worker._shared_skips._by_index.values()
+    skips._copy = Mock(tensor=torch.zeros((), dtype=torch.float64))
+    skips._copy.fetch = skips._copy.tensor.copy_
+
+
+def without_waits(rank: int, _workers: int) -> None:
+    for seed in range(4):
+        damage = drawn(seed)
+        errors, skipped = train(rank, "late_updates", damage, as_on_a_gpu)
+        assert errors.max() < 0.3 and skipped == with_ddp(rank, seed)[1], seed
+    with patch("relaxc.worker.shared_skips.remove_bad_elements", side_effect=AssertionError("a wait")):
+        train(rank, "late_updates", damage._replace(steps=[3]), as_on_a_gpu)
+
+
+@pytest.mark.slow
+def test_a_gpu_looks_for_the_bad_elements_only_if_they_recur(pool: Pool) -> None:
+    pool.run(without_waits, 2)
+
+
+def count_warnings(rank: int, _workers: int) -> int:
+    with warned() as lines:
+        train(rank, "late_updates", Damage("nan_to_num", math.nan, "vector", [3], range(STEPS), (0,)))
+    return sum("weren't finite" in line for line in lines)
+
+
+def test_a_nan_in_each_step_is_logged_once(pool: Pool) -> None:
+    assert pool.run(count_warnings, 2) == [2, 0]
