@@ -35,7 +35,7 @@ def _is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) ->
 
 def unknown_decay_warning(optimizer: torch.optim.Optimizer) -> str:
     return (
-        f"relaxc doesn't know how {type(optimizer).__name__} applies its weight decay, so the spec scales the decay up "
-        "with the rest of each step, and the weights decay faster than with DDP. If a step removes the fraction lr * x "
-        f'of each weight, set "{EFFECTIVE_WEIGHT_DECAY}" to x in the parameter groups. Otherwise lower the weight decay'
+        f"relaxc doesn't know how {type(optimizer).__name__} applies its weight decay, so if the spec scales up its "
+        "steps, the weights decay faster than with DDP. If a step removes the fraction lr * x of each weight, "
+        f'set "{EFFECTIVE_WEIGHT_DECAY}" to x in the parameter groups. Otherwise lower the weight decay'
     )

@@ -26,5 +26,6 @@ def momentum_warnings(groups: Iterable[tuple[object, Mapping[str, Any]]]) -> lis
 
 def _momentum(group: Mapping[str, Any]) -> float:
     """Return the momentum of a parameter group, or 0. The Adafactor of transformers calls it `beta1`."""
-    values = (group.get("momentum"), group.get("beta1"), *(group.get("betas") or ())[:1])
+    betas = group.get("betas")
+    values = (group.get("momentum"), group.get("beta1"), None if betas is None else betas[0])
     return max((float(value) for value in values if value is not None), default=0.0)
