@@ -14,6 +14,7 @@ from cases import short_or_full
 from families import FAMILIES
 from log_lines import warned
 from pool import Pool
+from same_members import same_members
 from torch import nn
 from weak_rows import Weights
 
@@ -168,3 +169,17 @@ def count_warnings(rank: int, _workers: int) -> int:
 
 def test_a_nan_in_each_step_is_logged_once(pool: Pool) -> None:
     assert pool.run(count_warnings, 2) == [2, 0]
+
+
+def as_member(_rank: int, workers: int) -> list[float]:
+    model = Weights(vector=torch.zeros(3))
+    with same_members(workers) as membership:
+        relaxed = loops.plan(FAMILIES["exact"]).attach(model, optimizer := loops.sgd(model), membership=membership)
+        model({"vector": torch.tensor([math.nan, 1, -math.inf])}).backward()
+        optimizer.step()
+        relaxed.detach()
+    return model.vector.grad.tolist()
+
+
+def test_a_member_of_an_elastic_run_keeps_the_finite_elements(pool: Pool) -> None:
+    assert pool.run(as_member, 2) == [[0, 1, 0]] * 2
