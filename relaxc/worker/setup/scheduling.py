@@ -16,6 +16,7 @@ from relaxc.model.parameters import ModelParameters, shard_of
 from relaxc.model.trace.graph import as_sample
 from relaxc.model.trace.tracer import trace_model
 from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
+from relaxc.model.unsuitable_weights import refuse_shared_memory
 from relaxc.plan.enums import ExchangeKind
 from relaxc.plan.manifest import NO_SAMPLE, BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import Parameter
@@ -102,11 +103,12 @@ def schedule_model(
 ) -> tuple[Schedule, tuple[OptimizerGroup, ...]]:
     """Return the schedule, and the optimizer group of each parameter.
 
-    Raises ModelError (RX0401, RX0414 to RX0417) or ExchangeError (RX0608, RX0614) if the plan can't serve the model.
+    Raises ModelError (RX0401, RX0408, RX0414 to RX0417) or ExchangeError (RX0608, RX0614) if the plan can't serve it.
     """
     bodies = match_bodies(manifest, parameters.parameters)
     groups = find_groups(manifest, parameters, bodies, optimizers, workers)
     refuse_settings(manifest, bodies, groups, optimizers)
+    refuse_shared_memory(parameters, [manifest.bodies[body] for body in bodies])
     _refuse_large(manifest, parameters, bodies)
     for program in filter(None, (manifest.bodies[body].program for body in dict.fromkeys(bodies))):
         _refuse_lbfgs(optimizers)
