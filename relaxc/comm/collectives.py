@@ -7,7 +7,7 @@ torch.load with `weights_only` rejects all other types.
 import io
 import os
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, compress, islice
 from typing import Any
@@ -133,17 +133,23 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
                 tensor.detach().copy_(aligned.view(tensor.dtype).reshape(tensor.shape))
 
 
-def broadcast_model(model: nn.Module, groups: ProcessGroups, keeps_buffers: bool = False) -> None:
-    """Broadcast rank 0's parameters, and its buffers unless `keeps_buffers`. Equal tensors aren't sent. Collective."""
-    tensors = tensors_of(model, keeps_buffers)
+def broadcast_model(
+    model: nn.Module, groups: ProcessGroups, keeps_buffers: bool = False, kept: Container[torch.Tensor] = frozenset()
+) -> None:
+    """Broadcast the `tensors_of` rank 0's model. Equal tensors aren't sent. Collective."""
+    tensors = tensors_of(model, keeps_buffers, kept)
     sums = torch.stack(groups.gather_tensors(checksums(tensors)))
     broadcast(list(compress(tensors, (sums != sums[0]).any(0).tolist())), 0, groups)
 
 
-def tensors_of(model: nn.Module, without_buffers: bool) -> list[torch.Tensor]:
-    """Return the plain tensors that hold all parameters, or this rank's parts of them, and optionally the buffers."""
+def tensors_of(
+    model: nn.Module, without_buffers: bool, without: Container[torch.Tensor] = frozenset()
+) -> list[torch.Tensor]:
+    """Return the plain tensors that hold the parameters, or this rank's parts of them, and optionally the buffers."""
     buffers = () if without_buffers else model.buffers()
-    return [part for tensor in (*all_parameters(model), *buffers) for part in plain_parts(tensor)]
+    return [
+        part for tensor in (*all_parameters(model), *buffers) if tensor not in without for part in plain_parts(tensor)
+    ]
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
