@@ -16,6 +16,10 @@ from relaxc.errors import ExchangeError
 NOTHING, WEIGHTS, CHECKPOINT = "loaded nothing", "only changed its weights", "loaded a checkpoint"
 OTHER_WEIGHTS = "the model had other weights when the plan's state was saved"
 STARTS_ANEW = "the plan starts anew from the weights in the model, since %s"
+SAME_STEP = (
+    "load the same step on all ranks. Without a shared disk, copy the newest checkpoint to each host, or let each host "
+    'save its own: "Hosts without a shared disk" in the guide "Save and resume" shows how, for Lightning and Trainer'
+)
 LOAD_BEFORE_ATTACH = (
     "in elastic training, load the model and the optimizer before attach, and constrain weights after optimizer.step()"
 )
@@ -85,4 +89,4 @@ def _refuse_difference(loads: Sequence[Loaded], texts: Sequence[str]) -> None:
     for other, text in zip(loads, texts, strict=True):
         if text != texts[0]:
             message = f"rank {loads[0].rank} has {texts[0]}, and rank {other.rank} has {text}"
-            raise ExchangeError("RX0606", message, "copy the newest checkpoint to each host, and load it on all ranks")
+            raise ExchangeError("RX0606", message, SAME_STEP)
