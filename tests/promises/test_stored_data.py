@@ -19,7 +19,7 @@ from folders import ROOT
 from log_lines import logged
 from pool import Pool
 from same_members import same_members
-from stored_runs import EDGE_FILES, MORE, PLANS, SAVED, SPECS, WORKERS, Training, read
+from stored_runs import EDGE_FILES, MORE, NOT_REPEATABLE, PLANS, RETUNED, SAVED, SPECS, WORKERS, Training, read
 
 import relaxc
 from relaxc.cli.main import status
@@ -30,10 +30,6 @@ from relaxc.plan.message_layout import chunk_ranges
 
 STORED = Path(__file__).with_name("stored")
 RELEASES = sorted(folder.name for folder in STORED.iterdir())
-NOT_REPEATABLE = {"asynchronous", "low_rank"}
-"""Their results depend on the timing, or on the processor's matrix products."""
-RETUNED = {"0.10.0": {"two_bits", "late_updates"}}
-"""By release, the runs whose specs compute something else today. Their states must arrive, but they go on differently."""
 
 
 @contextmanager

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,12 @@ WORKERS = dict.fromkeys(SPECS, 2) | {"compressed": 3, "two_bits": 3}
 """Only with more than two workers does a worker own a part of the residuals."""
 SAVED, MORE = 10, 6
 """The save falls into a period, with exchanges in flight."""
+PASSES = 4
+"""The backward passes of a step in the runs of the folder `accumulated`."""
+NOT_REPEATABLE = {"asynchronous", "low_rank"}
+"""Their results depend on the timing, or on the processor's matrix products."""
+RETUNED = {"0.10.0": {"two_bits", "late_updates"}}
+"""By release, the runs whose specs compute something else today. Their states must arrive, but they go on differently."""
 EDGE_FILES = {"ring.txt": [[0, 1], [1, 2], [2, 3], [3, 0]], "star.txt": [[0, 1], [0, 2], [0, 3]]}
 PLANS = SPECS | {
     "one_graph": 'topology = edges("ring.txt")',
@@ -81,10 +88,21 @@ class Shapes(Model):
         gradient[..., 1::2, :] /= 256
 
 
+def _count_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """Give SGD a `step` like Adam's. Adam itself rounds differently on some processors."""
+    for state in optimizer.state.values():
+        state["step"] = state.get("step", 0) + 1
+
+
 class Training:
     def __init__(self, file: str = "") -> None:
-        self.model = Shapes() if file == "shapes" else Model()
+        self.model = self.called = Shapes() if file == "shapes" else Model()
+        self._passes = PASSES if file.startswith("accumulated/") else 1
+        self._exchanges_each_pass = file.endswith(("exact", "compressed", "two_bits"))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125)
+        if self._passes > 1:
+            self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125 / PASSES, momentum=0.5)
+            self.optimizer.register_step_post_hook(_count_step)
         self.relaxed: Any = None
 
     def attach(self, spec: str, is_exchange: bool = False, **options: Any) -> None:
@@ -96,11 +114,19 @@ class Training:
     def train(self, steps: range, rank: int) -> torch.Tensor:
         for step in steps:
             self.optimizer.zero_grad()
-            self.model(100 * step + rank).backward()
+            for part in range(1, self._passes):
+                with nullcontext() if self._exchanges_each_pass else self.relaxed.no_sync():
+                    self.called(100 * step + 10 * part + rank).backward()
+            self.called(100 * step + rank).backward()
             if isinstance(self.relaxed, relaxc.Exchange):
                 self.relaxed.all_reduce([parameter.grad for parameter in self.model.parameters()])
             self.optimizer.step()
         return nn.utils.parameters_to_vector(self.model.parameters()).detach().clone()
+
+    def checkpoint(self) -> dict[str, Any]:
+        parts = {"relaxed": self.relaxed, "model": self.model, "optimizer": self.optimizer}
+        torch.save({key: part.state_dict() for key, part in parts.items()}, buffer := io.BytesIO())
+        return torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
 
     def end(self) -> None:
         self.relaxed.close() if isinstance(self.relaxed, relaxc.Exchange) else self.relaxed.detach()
@@ -111,18 +137,23 @@ def read(file: Path) -> list[dict[str, Any]]:
     return torch.load(io.BytesIO(lzma.decompress(file.read_bytes())), weights_only=True)
 
 
+def run_and_save(rank: int, name: str, file: str, is_exchange: bool = False) -> dict[str, Any]:
+    """Train, and return this rank's item of the result of `read`."""
+    training = Training(file)
+    training.attach(SPECS[name], is_exchange)
+    training.train(range(SAVED), rank)
+    saved = training.checkpoint()
+    saved["later"] = training.train(range(SAVED, SAVED + MORE), rank)
+    training.end()
+    return saved
+
+
 def _write_run(rank: int, workers: int, folder: Path, store: str) -> None:
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=workers)
     runs = [(name, name, False) for name in SPECS] + [("two_bits", "exchange", True), ("two_bits", "shapes", False)]
+    runs += [(name, f"accumulated/{name}", False) for name in SPECS]
     for name, file, is_exchange in (run for run in runs if WORKERS[run[0]] == workers):
-        training = Training(file)
-        training.attach(SPECS[name], is_exchange)
-        training.train(range(SAVED), rank)
-        parts = {"relaxed": training.relaxed, "model": training.model, "optimizer": training.optimizer}
-        torch.save({key: part.state_dict() for key, part in parts.items()}, buffer := io.BytesIO())
-        saved = torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
-        saved["later"] = training.train(range(SAVED, SAVED + MORE), rank)
-        training.end()
+        saved = run_and_save(rank, name, file, is_exchange)
         dist.all_gather_object(of_ranks := [None] * workers, copy.deepcopy(saved))
         if rank == 0:
             torch.save(of_ranks, buffer := io.BytesIO())
@@ -151,7 +182,7 @@ def _write_plans(file: Path, scratch: Path) -> None:
 
 if __name__ == "__main__":
     target = Path(sys.argv[1])
-    target.mkdir(parents=True, exist_ok=True)
+    (target / "accumulated").mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
         for count in set(WORKERS.values()):
             torch.multiprocessing.spawn(_write_run, (count, target, f"{temporary}/store{count}"), count)

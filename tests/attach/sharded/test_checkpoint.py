@@ -10,6 +10,7 @@ import sharded
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from checkpoint_guide import without_a_tuple
 from families import hold_store
 from pool import Pool
 from ports import free_port
@@ -54,13 +55,14 @@ def distributed_state(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: 
 
 
 def save(rank: int, _workers: int, folder: Path) -> list[torch.Tensor]:
-    """Save in two ways after some steps. Return the weights after some more."""
+    """Save in three ways after some steps. Return the weights after some more."""
     mesh = sharded.make_mesh()
     model, optimizer, relaxed = attach(mesh, 2)
     train(model, optimizer, mesh, 0)
     loops.save(folder / f"{rank}.pt", model, optimizer)
     plan = {f"relaxed{rank}": (relaxed.state_dict(),)}
     dcp.save(distributed_state(model, optimizer, mesh) | plan, checkpoint_id=folder / "distributed")
+    dcp.save({"relaxed": relaxed}, checkpoint_id=folder / "keys")
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
     return sharded.full_weights(model)
@@ -106,6 +108,20 @@ def resume_distributed(rank: int, _workers: int, folder: Path, shards: int) -> l
     return sharded.full_weights(model)
 
 
+def resume_without_a_tuple(_rank: int, _workers: int, folder: Path, has_recipe: bool) -> list[torch.Tensor]:
+    model, optimizer, relaxed = attach(mesh := sharded.make_mesh(), 2)
+    dcp.load(state := distributed_state(model, optimizer, mesh), checkpoint_id=folder / "distributed")
+    weights, moments = state.values()
+    set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
+    if has_recipe:
+        without_a_tuple(relaxed, folder / "keys")
+    else:
+        dcp.load({"relaxed": relaxed}, checkpoint_id=folder / "keys")
+    train(model, optimizer, mesh, STEPS)
+    relaxed.detach()
+    return sharded.full_weights(model)
+
+
 Checkpoint = tuple[Path, list[list[torch.Tensor]]]
 
 
@@ -120,6 +136,15 @@ def test_the_same_layout_resumes_with_the_same_bits(pool: Pool, checkpoint: Chec
     for found in (pool.run(resume, 4, folder, 4), pool.run(resume_distributed, 4, folder, 2)):
         for weights, wanted in zip(found, expected, strict=True):
             loops.same(weights, wanted)
+
+
+@pytest.mark.parametrize("has_recipe", [False, True])
+def test_a_state_without_a_tuple_resumes_with_the_same_bits(
+    pool: Pool, checkpoint: Checkpoint, has_recipe: bool
+) -> None:
+    folder, expected = checkpoint
+    for weights, wanted in zip(pool.run(resume_without_a_tuple, 4, folder, has_recipe), expected, strict=True):
+        loops.same(weights, wanted)
 
 
 @pytest.mark.parametrize("processes", [2, 4])

@@ -60,7 +60,7 @@ def assert_only_errors_are_cleared(before: Arrays, after: Arrays) -> None:
     assert not any(value.any() for value in of_kind(after, "state/error/").values())
 
 
-def resume_from_rank_0(rank: int, _workers: int, file: Path) -> None:
+def resume_from_rank_0(rank: int, _workers: int, file: Path, saves_again: bool) -> None:
     model, optimizer, relaxed = trained(rank, LOWRANK, 3)
     if rank == 0:
         loops.save(file, model, optimizer)
@@ -68,13 +68,19 @@ def resume_from_rank_0(rank: int, _workers: int, file: Path) -> None:
     relaxed.detach()
     model, optimizer, relaxed = trained(rank, LOWRANK, 0)
     loops.load(file, model, optimizer)
+    if saves_again:
+        relaxed.load_state_dict(relaxed.state_dict())
+    model(loops.batch(rank, 0)[0])  # The ranks compare their loads in the next training pass.
     assert_only_errors_are_cleared(before, relaxed.state_dict())
     relaxed.detach()
 
 
-def test_the_files_of_rank_0_give_all_ranks_its_factors_and_not_its_errors(pool: Pool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("saves_again", [False, True])
+def test_the_files_of_rank_0_give_all_ranks_its_factors_and_not_its_errors(
+    pool: Pool, tmp_path: Path, saves_again: bool
+) -> None:
     """Trainer and Lightning resume in this way."""
-    pool.run(resume_from_rank_0, 2, tmp_path / "saved.pt")
+    pool.run(resume_from_rank_0, 2, tmp_path / "saved.pt", saves_again)
 
 
 def change_members(rank: int, workers: int, spec: str) -> None:
