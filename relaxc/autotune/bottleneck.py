@@ -2,6 +2,7 @@
 
 import math
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median_high, median_low
 from typing import Literal, NamedTuple
@@ -11,6 +12,7 @@ import msgspec
 from relaxc.autotune.times import StepSample, merge_samples
 from relaxc.base.units import format_rate, format_seconds
 from relaxc.predict.cost_model import NOTABLE_FACTOR
+from relaxc.predict.script_profile import remedy_for
 
 BLOCK_STEPS = 8
 """Times are averaged over blocks of this many steps, and the median block counts. The mean includes a data loader that
@@ -40,11 +42,13 @@ class Straggler(msgspec.Struct, frozen=True):
 class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
     """What limits the steps of a plan. docs/reference/run-summary.md describes the fields."""
 
-    limit: Literal["computation", "straggler", "network"]
+    limit: Literal["computation", "straggler", "network", "collective"]
     network_seconds: float
     straggler_seconds: float
     bits_per_second: float | None
     stragglers: list[Straggler]
+    collective: str | None = None
+    collective_seconds: float = 0.0
 
     @property
     def kind(self) -> tuple[str, bool]:
@@ -52,7 +56,8 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
         return self.limit, bool(self.stragglers)
 
     def __str__(self) -> str:
-        cause = "a straggler" if self.limit == "straggler" else f"the {self.limit}"
+        causes = {"straggler": "a straggler", "collective": f"the script's {self.collective}"}
+        cause = causes.get(self.limit, f"the {self.limit}")
         network, ranks = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
         line = f"limited by {cause}: it waits {network} for the network and {ranks} for slower ranks"
         # The rate is a lower bound, since the link may be idle during an exchange, for example while a kernel runs.
@@ -69,6 +74,10 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
             line += f" (more stragglers: rank {', '.join(str(each.rank) for each in further)})" if further else ""
             remedy = ", or try the spec swarm if the model is not sharded" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
+        if self.collective:
+            cost = f"{format_seconds(self.collective_seconds)} per {unit}"
+            line = f"the script's {self.collective} waits {cost} for the link, behind any exchange that is in flight"
+            lines.append(f"{line}. {remedy_for(self.collective)}")
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")
         if self.limit == "network" and not is_one_host:
             lines.append("to find a host with a slow link, start `relaxc doctor --network` like your script")
@@ -79,7 +88,7 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     """Return the bottleneck, or None if the ranks have no common sample. A host sends `step_bytes` in a step."""
     # Asynchronous ranks have no common steps, so the waits are those of rank 0.
     by_rank = [each.samples for each in (ranks[:1] if is_asynchronous else ranks)]
-    if not (merged := merge_samples(by_rank, latency=math.inf)):
+    if not (merged := merge_samples([list(map(_with_calls_as_waits, each)) for each in by_rank], latency=math.inf)):
         return None
     by_number = [{sample.number: sample for sample in samples} for samples in by_rank]
     by_sample = [[samples[each.number] for samples in by_number] for each in merged]
@@ -87,17 +96,47 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     step = _typical_per_step((sample.seconds for sample in merged), span)
     network = _typical_per_step((sum(sample.waits) for sample in merged), span)
     straggling = _typical_per_step(map(_wait_for_slowest, by_sample), span)
-    by_sender = zip(*map(_sending_seconds, by_sample), strict=True)
-    sending = min((_typical_per_step(seconds, span) for seconds in by_sender), default=0.0)
-    sending = min(max(sending, network), step)  # The exchanges of several engines may overlap.
-    is_notable = max(network, straggling) > (NOTABLE_FACTOR - 1) * (step - network - straggling)
+    sending = min(_sending_seconds(by_sample, span), step)  # The exchanges of several engines may overlap.
+    notable = (NOTABLE_FACTOR - 1) * (step - network - straggling)
+    in_calls = min(_typical_per_step(map(_wait_in_calls, by_sample), span), network)
+    collective = _longest_call(by_rank) if in_calls > notable / 2 else None
+    on_link: Literal["network", "collective"] = "collective" if collective and 2 * in_calls > network else "network"
     return Bottleneck(
-        limit="computation" if not is_notable else "network" if network > straggling else "straggler",
+        limit="computation"
+        if max(network, straggling) <= notable
+        else on_link
+        if network > straggling
+        else "straggler",
         network_seconds=network,
         straggler_seconds=straggling,
         bits_per_second=8 * step_bytes / sending if sending else None,
         stragglers=_stragglers(ranks, step, span),
+        collective=collective,
+        collective_seconds=in_calls,
     )
+
+
+def _with_calls_as_waits(sample: StepSample) -> StepSample:
+    """Add the script's collectives to the waits. One rank may wait for the link in them, and another in the plan."""
+    in_calls = sum(sample.calls.values())
+    return msgspec.structs.replace(sample, waits=[sum(sample.waits) + in_calls]) if in_calls else sample
+
+
+def _wait_in_calls(samples: Sequence[StepSample]) -> float:
+    """Return the longest time of any rank in the script's collectives, without its wait for the slowest rank."""
+    slowest = max(each.own for each in samples)
+    return max(0.0, *(sum(each.calls.values()) - (slowest - each.own) for each in samples))
+
+
+def _longest_call(by_rank: Sequence[Sequence[StepSample]]) -> str:
+    """Return the collective that takes the most time, leaving out those of an occasional evaluation or save."""
+    by_name = defaultdict[str, list[float]](list)
+    for samples in by_rank:
+        for sample in samples:
+            for name, seconds in sample.calls.items():
+                by_name[name].append(seconds)
+    most = max(map(len, by_name.values()))
+    return max(by_name, key=lambda name: (2 * len(by_name[name]) > most, sum(by_name[name])))
 
 
 def _wait_for_slowest(samples: Sequence[StepSample]) -> float:
@@ -108,14 +147,14 @@ def _wait_for_slowest(samples: Sequence[StepSample]) -> float:
     return min(median_high(blocked) - min(blocked), max(own) - median_low(own))
 
 
-def _sending_seconds(samples: Sequence[StepSample]) -> list[float]:
-    """Return for each sending rank how long its exchanges took, without its wait for a slower rank."""
-    shortest_wait, slowest = min(sum(each.waits) for each in samples), max(each.own for each in samples)
-    return [
-        each.sending - min(sum(each.waits) - shortest_wait, slowest - each.own)
-        for each in samples
-        if each.sending is not None
-    ]
+def _sending_seconds(by_sample: Sequence[Sequence[StepSample]], span: int) -> float:
+    """Return how long the exchanges of a step take on the rank that starts them last, and so waits for no other rank.
+
+    Like the bytes, the time is a mean: a median may miss the exchange of a large parameter. A delayed exchange may
+    end in another sample on each rank, so with a longer `span` all samples are taken from the same rank.
+    """
+    rows = [[each.sending for each in samples if each.sending is not None] or [0.0] for samples in by_sample]
+    return fmean(map(min, rows)) if span == 1 else min(map(fmean, zip(*rows, strict=True))) / span
 
 
 def _stragglers(ranks: Sequence[RankSamples], step: float, span: int) -> list[Straggler]:

@@ -57,7 +57,8 @@ class BottleneckSearch:
         `unit` is the log's word for what `steps` counts: "step" or "micro-batch".
         """
         if samples and self._totals:
-            first_steps, first_sent = self._totals[0]
+            sampled = sum(sample.steps for sample in samples)
+            first_steps, first_sent = next((t for t in self._totals if steps - t[0] <= sampled), self._totals[-1])
             evaluate = partial(self._evaluate, steps, (sent - first_sent) / (steps - first_steps), unit)
             own = RankSamples(dist.get_rank(), socket.gethostname(), steps, samples)
             self._round = _Round(self._keys, own, evaluate)

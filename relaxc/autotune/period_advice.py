@@ -6,6 +6,7 @@ from relaxc.autotune.bottleneck import Bottleneck
 from relaxc.comm.replicas import Replicas
 from relaxc.predict.cost_model import LATENCIES, NOTABLE_FACTOR, LocalSteps
 from relaxc.predict.efficiency import PERIODS, TUNABLE_SPEC, for_workers, with_period
+from relaxc.predict.network import BITS
 from relaxc.predict.simulator.periods import initial_scalars, periods
 from relaxc.worker.worker import Worker
 
@@ -30,15 +31,26 @@ class PeriodAdvice(NamedTuple):
         parameters = worker.checked.parameters.parameters
         return PeriodAdvice(period, LocalSteps(0.0, 0.0, max(latencies) / MICROSECONDS, parameters, workers))
 
-    def line(self, step: float, bottleneck: Bottleneck) -> str:
+    def line(self, step: float, step_bytes: float, bottleneck: Bottleneck) -> str:
         """Return the advice for steps of `step` seconds, or an empty string if no longer period is notably better."""
+        if bottleneck.limit not in ("network", "collective"):
+            return ""
         computing, turns = step - bottleneck.network_seconds, self.steps.turns(self.period)
-        transfer = self.period * bottleneck.network_seconds + turns * (computing - LATENCIES * self.steps.latency)
-        steps = self.steps._replace(computing=computing, transfer=max(transfer, 0.0))
+        busy = self.period * bottleneck.network_seconds + turns * computing
+        if bottleneck.collective and bottleneck.bits_per_second:  # The wait doesn't tell how much has overlapped.
+            busy = min(busy, self.period * BITS * step_bytes / bottleneck.bits_per_second)
+        transfer = max(busy - turns * LATENCIES * self.steps.latency, 0.0)
+        steps = self.steps._replace(computing=computing, transfer=transfer)
+        if (line := self._line_for(steps)) or not bottleneck.collective:
+            return line
+        line = self._line_for(steps._replace(hiding=0.0))
+        return line and f"if the script keeps this call, {line}"
+
+    def _line_for(self, steps: LocalSteps) -> str:
         period = steps.best_period()
         is_better = NOTABLE_FACTOR * steps.time_to_loss(period) <= steps.time_to_loss(max(self.period, PERIODS[0]))
         efficiency = for_workers(with_period(period), steps.workers, depends_on_workers=True)
-        if bottleneck.limit != "network" or period <= self.period or not is_better or efficiency is None:
+        if period <= self.period or not is_better or efficiency is None:
             return ""
         return (
             f"`--set period={period}` may reach a loss sooner on this link, though it needs more steps: "

@@ -1,17 +1,21 @@
 """Builds the plan for the next trial in the background, while training continues."""
 
 import socket
+import time
 
 import torch
 
 from relaxc.attach.plan import Plan
 from relaxc.autotune.builds import PlanBuild
+from relaxc.autotune.policy import LONG_WAIT
 from relaxc.autotune.times import TypicalStep
 from relaxc.base.background import SpareCores
 from relaxc.predict.cost_model import NOTABLE_FACTOR, Candidate, Estimate
 
 SLOWER_FACTOR = 3
 """The run picks a plan anew if, during a build, the wait grows or the computing time shrinks by this factor."""
+PAUSE, MOST_PAUSES = 0.5, 1200
+"""A run that waits for a build reports after each PAUSE seconds. After MOST_PAUSES, it trains on meanwhile."""
 
 
 class TrialPreparer:
@@ -31,6 +35,7 @@ class TrialPreparer:
         self._is_idle = False
         """Whether the builds get the idle priority."""
         self._builds: dict[str, PlanBuild] = {}
+        self._pauses = 0
 
     @property
     def candidate(self) -> Candidate | None:
@@ -50,7 +55,7 @@ class TrialPreparer:
         """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
         assert proposal.candidate is not None
         if self.proposal is None:  # Builds that are already running would make the cores look busy.
-            self._is_idle = self._cores.are_enough()
+            self._is_idle = self._cores.are_enough() and times.waiting <= LONG_WAIT
         self.proposal, self.times = proposal, times
         spec = proposal.candidate.spec
         self._builds = {
@@ -60,6 +65,13 @@ class TrialPreparer:
         }
         if spec not in self._builds:
             self._builds[spec] = PlanBuild(spec, self._device, dtypes, self._is_idle)
+
+    def pause(self) -> bool:
+        """Give the builds some time, unless they have had too much. All processes get the same result."""
+        self._pauses += 1
+        if is_patient := self._pauses <= MOST_PAUSES:
+            time.sleep(PAUSE)
+        return is_patient
 
     def stop(self) -> None:
         """Forget the proposal, and end its build. The plans that are ready stay."""

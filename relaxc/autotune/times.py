@@ -29,6 +29,8 @@ class StepSample(msgspec.Struct, frozen=True, array_like=True):
     """The seconds in all calls that may wait for another rank, also within a host."""
     sending: float | None = None
     """The seconds from the start of the exchanges to their end. None if the host's leader exchanges for this rank."""
+    calls: dict[str, float] = {}
+    """The part of `blocked` in each of the script's own collectives, by its name."""
 
     @property
     def own(self) -> float:

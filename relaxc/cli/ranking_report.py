@@ -6,13 +6,17 @@ from dataclasses import dataclass
 
 from rich.table import Table
 
+from relaxc.autotune.policy import samples_needed
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE, are_buffers_notable
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
+from relaxc.predict.script_profile import remedy_for
 
 TEXT_WIDTH = 100
+LONG_START = 60.0
+"""If the first steps of automatic mode take more seconds, the report says how to skip them."""
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
 
 
@@ -32,19 +36,50 @@ class RankingReport:
     """If it is False, the report leaves out the specs with local steps."""
     condition: str = ""
     """A sentence that says what the script needs for the prediction to hold. It may be empty."""
+    suits_named_spec: bool = True
+    exchanges: float = 1.0
+    """How often a step exchanges the gradients."""
+    calls: Sequence[str] = ()
+    """The names of the script's own blocking collectives in a step."""
+    without_calls: Ranking | None = None
 
     def print(self) -> None:
         default, named = self.ranking.autotuned, self._suggested
         print(_paragraph(self._answer(), self.condition), end="\n\n")
         model_options.console().print(self._table(), "")
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
+        if default is not self.ranking.ddp:
+            self._print_start()
         if named is not None:
             print(_paragraph(self._offer(named)), f"    {self._command(named)} -- COMMAND", sep="\n\n", end="\n\n")
+        if self.without_calls is not None:
+            print(_paragraph(*self._describe_calls(self.without_calls)), end="\n\n")
         if self._has_large_buffers:
             from relaxc.model.buffers import broadcast_advice  # imports torch, which takes seconds
 
             print(_paragraph(f"{broadcast_advice(self.buffer_size)}."), end="\n\n")
         print(_paragraph(*self._legend(), *self.notes))
+
+    def _print_start(self) -> None:
+        """Print the cost of the steps that automatic mode makes without a plan. Its first exchange isn't timed."""
+        exchange, computing = self.ranking.ddp.step / self.exchanges, self.ranking.alone.step / self.exchanges
+        count = 1 + samples_needed(exchange - computing, computing)
+        unit, seconds = "steps" if self.exchanges == 1 else "exchanges", count * exchange
+        cost = f"It first makes at least {count} {unit} with {self._baseline}, which take {format_seconds(seconds)}"
+        if seconds > LONG_START and self.suits_named_spec:
+            command = " ".join(["relaxc run", *self.run_options, "--spec", self.ranking.autotuned.spec])
+            print(
+                _paragraph(f"{cost}. To skip them, name the plan:"), f"    {command} -- COMMAND", sep="\n\n", end="\n\n"
+            )
+        else:
+            print(_paragraph(f"{cost}."), end="\n\n")
+
+    def _describe_calls(self, without_calls: Ranking) -> Iterator[str]:
+        for call in dict.fromkeys(self.calls):
+            yield f"Each step blocks in the script's {call}. {remedy_for(call)}."
+        fastest = without_calls.much_faster(self._eligible_specs) or without_calls.autotuned
+        yield "The table includes these waits, during which no exchange overlaps with computing."
+        yield f"Without them, a step of {self._name(fastest)} would take {format_seconds(fastest.step)}."
 
     @property
     def _has_large_buffers(self) -> bool:

@@ -21,6 +21,7 @@ from relaxc.base.torch_compat.distributed import count_calls, ranks_by_group
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.tensors import tree_map_only
 from relaxc.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.comm.progress import SENDS_WEIGHTS, showing_progress
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import flat_view, plain_parts
 
@@ -139,7 +140,10 @@ def broadcast_model(
     """Broadcast the `tensors_of` rank 0's model. Equal tensors aren't sent. Collective."""
     tensors = tensors_of(model, keeps_buffers, kept)
     sums = torch.stack(groups.gather_tensors(checksums(tensors)))
-    broadcast(list(compress(tensors, (sums != sums[0]).any(0).tolist())), 0, groups)
+    differing = list(compress(tensors, (sums != sums[0]).any(0).tolist()))
+    size = groups.copies_in_broadcast(0) * sum(tensor.nbytes for tensor in differing)
+    with showing_progress(SENDS_WEIGHTS, size, groups.rank == 0):
+        broadcast(differing, 0, groups)
 
 
 def tensors_of(

@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from relaxc.base.torch_compat.distributed import default_group
 from relaxc.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
+from relaxc.comm.progress import copying_weights
 
 
 class Replicas:
@@ -41,9 +42,9 @@ class Replicas:
 
     def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
         """Replace flat tensors by their bits on `rank`."""
-        for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
-            raw = torch.cat([values.to(self._device) for _, values in part])
-            with own_calls(self._group):
+        with copying_weights(sum(flat.nbytes for flat in flats), self.rank == rank), own_calls(self._group):
+            for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
+                raw = torch.cat([values.to(self._device) for _, values in part])
                 dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
-            for (_, target), values in zip(part, torch.split(raw, [len(target) for _, target in part]), strict=True):
-                target.copy_(values)
+                for (_, target), values in zip(part, torch.split(raw, [len(each) for _, each in part]), strict=True):
+                    target.copy_(values)

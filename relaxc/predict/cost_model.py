@@ -152,12 +152,12 @@ class Workload:
         waiting = broadcast + self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
         return Estimate(candidate, sent + self.buffer_bytes, self.computing + kernels + waiting, efficiency)
 
-    def local_steps(self) -> tuple[Candidate, Candidate]:
-        """Return LOCAL_STEPS, with the best period for `late_signs`."""
+    def local_steps(self, hiding: float = 1.0) -> tuple[Candidate, Candidate]:
+        """Return LOCAL_STEPS, with the best period for `late_signs`. `LocalSteps` describes `hiding`."""
         first, tunable = LOCAL_STEPS
         computing, transfer = self._local_times(tunable)
         transfer *= LINK_MARGIN * PERIODS[0]
-        period = LocalSteps(computing, transfer, self.latency, self.parameters, self.hosts).best_period()
+        period = LocalSteps(computing, transfer, self.latency, self.parameters, self.hosts, hiding).best_period()
         return first, tunable._replace(
             spec=with_period(period),
             matrix_bits=tunable.matrix_bits * PERIODS[0] / period,
@@ -280,6 +280,8 @@ class LocalSteps(NamedTuple):
     latency: float
     parameters: Sequence[Parameter]
     workers: int
+    hiding: float = 1.0
+    """The fraction of a step that hides an exchange. A collective of the script waits until the exchange has ended."""
 
     def turns(self, period: int) -> int:
         """Return the steps of a period that start an exchange. A vector is too small to get a step of its own."""
@@ -288,7 +290,7 @@ class LocalSteps(NamedTuple):
     def step(self, period: int) -> float:
         """Return the mean seconds of a step. Only the steps with a turn can wait."""
         turns = self.turns(period)
-        wait = max(self.transfer / turns + LATENCIES * self.latency - self.computing, 0)
+        wait = max(self.transfer / turns + LATENCIES * self.latency - self.hiding * self.computing, 0)
         return self.computing + wait * turns / period
 
     def time_to_loss(self, period: int) -> float:

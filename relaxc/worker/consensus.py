@@ -40,7 +40,8 @@ def _average_replicas(worker: Worker, call: str) -> Tensors:
         with worker.connection.collective(call):
             worker.programs.complete()
             worker.programs.quiesce()
-            means = worker.replica_average.average(worker.connection.remaining_groups)
+            with worker.metrics.setting_up():
+                means = worker.replica_average.average(worker.connection.remaining_groups)
     worker.connection.failures.share_aborted_step()
     if means is not None and not worker.is_step_aborted:
         if worker.connection.groups.workers > 1 and worker.connection.remaining_groups.workers == 1:

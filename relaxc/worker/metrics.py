@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from relaxc.base.log import logger
@@ -39,23 +39,31 @@ class RunMetrics:
         """The counters of the connections that have ended."""
         self._intervals = Intervals(self.stats())
         self._setup_bytes = 0.0
+        self.count_setup: Callable[[float], None] = lambda _bytes: None
+        """Gets the bytes of each block of `setting_up`. The run summary sets it, since it outlives the worker."""
 
     @property
     def unit(self) -> str:
         """The log's word for what `Progress.iterations` counts. A plan without an optimizer doesn't see the steps."""
         return "step" if self._plan.checked.training.optimizers else "iteration"
 
-    def link_bytes(self) -> float:
-        """Return the bytes that this host has sent outside of `setting_up`. On one host, only this process counts."""
+    def all_link_bytes(self) -> float:
+        """Return the bytes that this host has sent. On one host, only this process counts."""
         stats = self.stats()
-        return stats.get("host_bytes", stats["bytes_sent"]) - self._setup_bytes
+        return stats.get("host_bytes", stats["bytes_sent"])
+
+    def link_bytes(self) -> float:
+        """Return the part of `all_link_bytes` outside of `setting_up`."""
+        return self.all_link_bytes() - self._setup_bytes
 
     @contextmanager
     def setting_up(self) -> Iterator[None]:
         """Leave the bytes of this block out of `link_bytes`, since they belong to no step."""
         before = self.link_bytes()
         yield
-        self._setup_bytes += self.link_bytes() - before
+        sent = self.link_bytes() - before
+        self._setup_bytes += sent
+        self.count_setup(sent)
 
     def continue_with(self, plan: ConnectedPlan, keeps_state: bool) -> None:
         """Save the totals so far, and go on with the connection of `plan`, whose counters begin at 0.

@@ -75,6 +75,21 @@ def test_a_hidden_exchange_has_the_bandwidth_of_the_slow_hosts_leader() -> None:
     assert [each.rank for each in found.stragglers] == [3]
 
 
+def test_the_bandwidth_of_a_delayed_exchange_is_a_lower_bound() -> None:
+    """The link needs 1 s for the bytes of a step. A large exchange may end in the next sample."""
+    times = [3, 3, 6, 3, 3, 6]
+    early = [StepSample(n, 4, 8, [2], blocked=2, sending=each + 1) for n, each in enumerate(times)]
+    late = [StepSample(n, 4, 8, [0], sending=each) for n, each in enumerate(reversed(times))]
+    assert judge([RankSamples(0, "", 24, early), RankSamples(1, "", 24, late)]).bits_per_second == 8 * STEP_BYTES
+
+
+def test_a_collective_that_only_waits_for_a_straggler_is_not_blamed() -> None:
+    fast = [StepSample(n, 1, 4, [2], blocked=3, sending=2, calls={"all_gather at train.py:1": 1}) for n in range(16)]
+    slow = [replace(each, blocked=2, calls={"all_gather at train.py:1": 0}) for each in fast]
+    found = judge([RankSamples(0, "", 16, fast), RankSamples(1, "", 16, slow)])
+    assert (found.limit, found.collective, found.stragglers[0].rank) == ("network", None, 1)
+
+
 def test_an_asynchronous_straggler_is_named_but_limits_nobody() -> None:
     ranks = [RankSamples(r, "", 0, [StepSample(n - 99 * r, 1, 1 + r, [0]) for n in range(16)]) for r in range(2)]
     assert find_bottleneck(ranks, STEP_BYTES, is_asynchronous=False) is None

@@ -102,7 +102,7 @@ def test_a_host_without_a_compiler_is_named_once(pool: Pool) -> None:
 
 def with_slow_build(rank: int, workers: int) -> tuple[list[str], list[str], list[str]]:
     """Only rank 1 lacks the plan. Return the log, and the summaries during the build and after it."""
-    with simulated_link("ab", 10 * SLOW_LINK) as link:
+    with simulated_link("ab", 2 * SLOW_LINK) as link:
         build = SimpleNamespace(is_ready=rank == 0, error="", dtypes={"f32"}, plan=loops.plan("four_bits"))
         model = relaxc.DistributedDataParallel(loops.mlp())
         with patch.object(preparer, "PlanBuild", return_value=build):

@@ -17,6 +17,7 @@ from relaxc.autotune.times import StepSample
 from relaxc.base.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
+NO_COLLECTIVE = {"collective": None, "collective_seconds": 0}
 
 
 def new_summary(is_written: bool = False) -> RunSummary:
@@ -28,8 +29,8 @@ def step_an_optimizer() -> None:
 
 
 def add(summary: RunSummary, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
-    stats, worker = {"bytes_sent": 500}, Mock()
-    worker.metrics.link_bytes = lambda: stats["bytes_sent"]
+    stats, worker = {"bytes_sent": 0}, Mock()
+    worker.metrics.link_bytes = worker.metrics.all_link_bytes = lambda: stats["bytes_sent"]
     summary.begin(period)
     summary.count_bytes_of([] if period.is_torch else [worker])
     for _ in range(steps):
@@ -75,7 +76,7 @@ def test_the_lines_and_the_report_have_each_plans_bottleneck(tmp_path: Path, mon
     )
     stragglers = [{"rank": 2, "host": "b", "seconds": 0.9, "usual_seconds": 0.4}]
     found = json.loads(file.read_text())["plans"][1]["bottleneck"]
-    assert found == {"limit": "straggler", "stragglers": stragglers, **figures}
+    assert found == {"limit": "straggler", "stragglers": stragglers, **figures, **NO_COLLECTIVE}
     with_accumulation = msgspec.structs.replace(summary.as_record(), optimizer_steps=1)
     assert "computes for 900 ms per micro-batch" in describe(with_accumulation)[3]
 

@@ -4,8 +4,9 @@ import copy
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import loops
 import msgspec
@@ -30,6 +31,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
+from relaxc.autotune import preparer
 from relaxc.autotune.check import CheckedWorker
 from relaxc.autotune.timer import StepTimer
 from relaxc.integrations.ddp.wrapper import model_of
@@ -257,6 +259,31 @@ def with_long_wait(rank: int, workers: int) -> int:
 
 def test_with_long_waits_one_build_leads_to_a_switch_after_two_steps(pool: Pool) -> None:
     assert pool.run(with_long_wait, 2) == [2, 2]
+
+
+def with_cold_cache(rank: int, workers: int, wait: float, pauses: int) -> tuple[int, list[str]]:
+    """The build of rank 1 ends after a number of `pauses`, and never while the run trains."""
+    build = SimpleNamespace(is_ready=rank == 0, error="", dtypes={"f32"}, plan=loops.plan("four_bits"))
+
+    def sleep(_seconds: float) -> None:
+        build.is_ready |= clock.sleep.call_count == pauses
+
+    with (
+        simulated_link("ab", wait) as link,
+        patch.multiple(preparer, create=True, time=(clock := Mock(sleep=Mock(side_effect=sleep))), MOST_PAUSES=5),
+        patch.object(preparer, "PlanBuild", return_value=build),
+    ):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        return 1 + train(model, loops.sgd(model), link, 8).count("allreduce"), link.lines
+
+
+@pytest.mark.parametrize(("wait", "pauses", "steps"), [(3.1, 4, 2), (2.9, 4, 9), (3.1, 6, 9)])
+def test_only_a_run_with_long_waits_waits_for_its_build_and_not_for_ever(
+    pool: Pool, wait: float, pauses: int, steps: int
+) -> None:
+    (of_rank_0, lines), (of_rank_1, _) = pool.run(with_cold_cache, 2, wait, pauses)
+    assert of_rank_0 == of_rank_1 == steps
+    assert sum("so the run waits for the build of four_bits" in line for line in lines) == (wait > 3)
 
 
 def with_slow_checks(rank: int, workers: int, wrappers: int) -> list[str]:

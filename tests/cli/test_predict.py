@@ -129,7 +129,7 @@ def test_low_rank_is_never_offered_however_much_time_it_would_save(
         return capsys.readouterr().out
 
     out = output(suits_local_steps=False)
-    assert commands_of(out) == ["relaxc run -- COMMAND"] and "late_" not in out
+    assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec two_bits -- COMMAND"] and "late_" not in out
     assert "low_rank" not in out + output(suits_local_steps=True) + predict("--network", "5Mbps")
     assert "fp16" not in output(is_sharded=True)
 
@@ -143,7 +143,9 @@ def test_a_script_and_a_model_get_the_same_report(
     for size in ("--hosts=4", "--workers=4"):
         assert main.status(["predict", "--network", "5Mbps", size, "--", "true"]) == 0
         for_script = prose(capsys.readouterr().out)
-        assert for_script.replace("Measured: 101,000 trained parameters, 1 process on cpu. ", "") == for_model
+        assert (
+            re.sub("Measured: 101,000 trained parameters, 1 process on cpu. If .* them. ", "", for_script) == for_model
+        )
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def test_the_printed_command_sends_the_predicted_bytes() -> None:
     percent = float(re.search(rf"period={period} \S+ \S+ \w+ \S+ \(.*?\) (\S+) %", output)[1])
     run(options, str(4 * int(period)), "16")
     report = json.loads(Path("report.json").read_text())
-    assert 100 * report["bytes"] / report["torch_bytes"] == pytest.approx(percent, rel=0.03)
+    assert 100 * report["plans"][0]["bytes"] / report["torch_bytes"] == pytest.approx(percent, rel=0.03)
 
 
 def test_the_summary_of_a_run_that_waits_names_a_longer_period() -> None:

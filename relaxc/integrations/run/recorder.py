@@ -10,6 +10,7 @@ An *update* is one call of `optimizer.step()`. With several optimizers, a *step*
 import os
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -18,6 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
@@ -25,6 +27,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from relaxc.base.patches import listed_attribute, patch
 from relaxc.base.run_environment import PREDICT
 from relaxc.base.torch_compat.objects import never_compiled
+from relaxc.comm.script_calls import observe_calls
 from relaxc.errors import ModelError
 from relaxc.integrations.deepspeed.internals import wrap
 from relaxc.integrations.run.unsupported import BY_HAND, Unsupported, unsupported_library
@@ -52,6 +55,7 @@ def measure_script(_torch: object) -> None:
 
     patch(torch.autograd, "autograd.backward", recorded_backward)
     register_optimizer_step_post_hook(recorder.after_update)
+    observe_calls(recorder.calling)
 
 
 def measure_zero(deepspeed: Any) -> None:
@@ -103,10 +107,11 @@ class _BackwardPass:
 
 
 class _Update(NamedTuple):
-    """The end of a call of `optimizer.step()`. `passes` counts the backward passes before this call."""
+    """The end of a call of `optimizer.step()`. `passes` and `calls` count the passes and collectives before it."""
 
     end: _Moment
     passes: int
+    calls: int
 
 
 class _Recorder:
@@ -115,6 +120,8 @@ class _Recorder:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._passes: list[_BackwardPass] = []
+        self._calls: list[tuple[str, _Moment]] = []
+        """The name and the start of each of the script's own collectives."""
         self._running: _BackwardPass | None = None
         self._updates: dict[object, list[_Update]] = {}
         self._update_order: list[object] = []
@@ -148,6 +155,12 @@ class _Recorder:
     def _note_gradient(self, tensor: torch.Tensor) -> None:
         if self._running is not None:
             self._running.ready[id(tensor)] = _Moment(self._models.device)
+
+    @contextmanager
+    def calling(self, name: str) -> Iterator[None]:
+        if self._updates:
+            self._calls.append((name, _Moment(self._models.device)))
+        yield
 
     def observe_engine(self, engine: Any) -> None:
         """Count each step of ZeRO's optimizer as one update, though it steps the script's optimizer for each group."""
@@ -189,7 +202,8 @@ class _Recorder:
         With several optimizers, a step lasts from one update of the least frequent optimizer to its next update.
         """
         updates = self._updates.get(optimizer, [])
-        self._updates[optimizer] = [*updates, _Update(_Moment(self._models.device), len(self._passes))]
+        update = _Update(_Moment(self._models.device), len(self._passes), len(self._calls))
+        self._updates[optimizer] = [*updates, update]
         self._update_order.append(optimizer)
         least_frequent = min((self._updates[recent] for recent in self._update_order[-RECENT_UPDATES:]), key=len)
         if len(least_frequent) >= STEPS:
@@ -209,7 +223,16 @@ class _Recorder:
             self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_A_MODEL)
         if processes > 1 and not self._models.are_wrapped:
             self._refuse_unsupported(BY_HAND)
-        return _profile_of(self._models, passes, last.end.since(first.end), processes)
+        seconds = last.end.since(first.end)
+        usual = set.intersection(*({name for name, _ in self._calls[a.calls : b.calls]} for a, b in pairwise(updates)))
+        calls = [(name, start) for name, start in self._calls[first.calls : last.calls] if name in usual]
+        if processes == 1 and _trainer_would_gather():
+            calls.insert(0, ("all_gather at transformers/trainer.py", first.end))
+        return msgspec.structs.replace(
+            _profile_of(self._models, passes, seconds, processes),
+            calls=[name for name, _ in calls],
+            before_calls=calls[0][1].since(first.end) / seconds if calls else 1.0,
+        )
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
@@ -242,6 +265,15 @@ class _Recorder:
         while self._path.exists():
             time.sleep(0.1)
         os._exit(0)  # `relaxc predict` has ended, and could not reach this process.
+
+
+def _trainer_would_gather() -> bool:
+    """Whether a Trainer makes this step, and would gather its count of tokens if it had several processes."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001
+        if frame.f_globals.get("__name__") == "transformers.trainer" and (trainer := frame.f_locals.get("self")):
+            counts_tokens = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func
+            return bool(counts_tokens and trainer.args.average_tokens_across_devices)
+    return False
 
 
 def _mark_unexchanged(keys: set[int], passes: Sequence[_BackwardPass]) -> None:
@@ -283,6 +315,7 @@ def _profile_of(
         is_sharded=is_sharded,
         has_one_replica=is_sharded and models.shards == processes,
         mesh_remedy=models.mesh_remedy,
+        suits_named_spec=models.suit_named_spec(),
         suits_local_steps=models.suit_local_steps(),
         matrix_optimizer=models.matrix_optimizer,
     )

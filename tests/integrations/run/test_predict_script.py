@@ -5,6 +5,7 @@ import re
 import signal
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from folders import DDP_SCRIPTS, DEEPSPEED_SCRIPTS, FSDP_SCRIPTS
@@ -18,6 +19,7 @@ from torchscript import needs_torchscript
 from waiting import HANG, until
 from zero_runs import with_deepspeed
 
+from relaxc.base.units import TIMES
 from relaxc.cli.main import status
 from relaxc.predict.script_profile import ScriptProfile
 
@@ -102,6 +104,47 @@ def test_the_output_begins_with_its_answer(
     assert ("late_" in table) == measured.suits_local_steps
 
 
+def output_for(network: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], **facts: Any) -> str:
+    """Predict a script with 0.4 MB of gradients, whose step takes 0.1 s."""
+    profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
+    measured = ScriptProfile(profile=profile, is_wrapped=True, **facts)
+    monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (measured, 0))
+    assert status([*PREDICT, "--network", network, "--", "true"]) == 0
+    return " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(
+    ("network", "steps", "commands"),
+    [("20Mbps", 3, [""]), ("0.2Mbps", 2, [""]), ("0.1Mbps", 2, ["", "--spec two_bits"])],
+)
+def test_the_first_steps_of_automatic_mode_have_a_price(
+    network: str, steps: int, commands: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    output = output_for(network, monkeypatch, capsys)
+    count, amount, unit = re.search(r"at least (\d) steps with DDP, which take (\S+) (m?s)", output).groups()
+    assert (int(count), commands_of(output)) == (steps, commands)
+    assert float(amount) * TIMES[unit] == pytest.approx(steps * (step_of_torch(output) + 0.1), rel=0.01)
+
+
+@pytest.mark.parametrize(("before_calls", "milliseconds"), [(0.0, 172), (0.3, 142)])
+def test_only_the_computing_before_a_collective_hides_an_exchange(
+    before_calls: float, milliseconds: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The exchange of late_updates takes 70 ms, and the collective has a latency of 2 ms."""
+    calls = {"calls": ["all_gather at transformers/trainer.py:1"], "before_calls": before_calls}
+    output = output_for("2Mbps, 1ms", monkeypatch, capsys, suits_local_steps=True, **calls)
+    assert int(re.search(r"late_updates \S+ (\d+) ms", output)[1]) == pytest.approx(milliseconds, abs=3)
+    assert "average_tokens_across_devices=False" in output and "Without them, a step of late_" in output
+
+
+@pytest.mark.slow
+def test_each_blocking_collective_of_all_steps_is_named() -> None:
+    line = Path(SCRIPT).read_text().splitlines().index("        dist.all_reduce(torch.ones(1))") + 1
+    for habits in ("logs", "logs fsdp"):
+        calls = re.findall(r"Each step blocks in the script's (.*?)\. Make", with_two_processes(habits))
+        assert calls == [f"all_reduce at to_predict.py:{line}"]
+
+
 def test_shards_for_a_script_that_does_not_shard_get_a_note(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,7 +195,7 @@ def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains()
     habits, slow_link = "fsdp accumulate two_optimizers", ("--network", "1kbps")  # Local steps pay on any machine.
     output = predict(*on_two_workers(SCRIPT), habits=habits, options=slow_link)
     assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
-    default, local = commands_of(output)
+    default, _, local = commands_of(output)
     assert default == "--shards host" and local.startswith("--shards host --spec late_")
     for options in (default, local):
         found = run_sharded(options, "torch._dynamo", FSDP_SCRIPTS / "plain.py", ["flat"])["flat"]
@@ -238,7 +281,22 @@ def test_frameworks_are_measured(name: str, processes: str) -> None:
     )
     Path("train.py").write_text(text.replace("max_steps=7", "max_steps=50"))
     output = predict(sys.executable, "train.py")
-    assert f"161 trained parameters, {processes} on cpu. Assumed" in output
+    assert f"161 trained parameters, {processes} on cpu." in output and "Each step blocks" not in output
+    assert ("start two to see them" in output) == (processes == "1 process")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [1, 2])
+def test_the_gather_of_trainer_is_named_also_with_one_process(processes: int) -> None:
+    text = (DDP_SCRIPTS / "with_trainer.py").read_text().replace("x, labels):", "x, labels, **loss_arguments):")
+    text = text.replace("max_steps=7", "max_steps=50").replace('ddp_backend="gloo", ', "")
+    Path("train.py").write_text(text)
+    command = on_two_workers("train.py", "transformers.trainer")
+    output = predict(*(command if processes == 2 else [*forked_python("transformers.trainer"), "train.py"]))
+    (named,) = re.findall(r"Each step blocks in the script's (.*?)=False", output)
+    assert re.fullmatch(
+        r"all_gather\w* at transformers/trainer.py\S* Give Trainer average_tokens_across_devices", named
+    )
 
 
 @pytest.mark.parametrize(

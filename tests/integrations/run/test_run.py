@@ -340,7 +340,8 @@ def test_two_wrappers_that_accumulate_have_one_summary_of_their_micro_batches() 
         "micro-batches 1 to 6: `relax gradients { compress = 8bit }`"
     ], output
     assert "the optimizer has stepped after 3 of these 6 micro-batches" in output
-    assert json.loads(Path("report.json").read_text())["torch_bytes"] == 6 * 4 * (8 + 64) * 64
+    copies = 6 + 1  # The ranks also start from different weights.
+    assert json.loads(Path("report.json").read_text())["torch_bytes"] == copies * 4 * (8 + 64) * 64
 
 
 ENDS_LATE = """

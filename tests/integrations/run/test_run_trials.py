@@ -48,7 +48,8 @@ def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
     line = rf"relaxc: steps 1 to 6: torch's DDP, .* per step, {waiter} waits \d.* for the network"
     assert re.search(line, output), output
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
-    assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
+    assert report["other_bytes"] == 4 * (64 * 64 + 64)  # The ranks start from different weights.
+    assert report["bytes"] == report["torch_bytes"] == 7 * report["other_bytes"]
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from keepalive import idle_seconds
 from ports import free_port
 
 FILE, *WORDS = sys.argv[1:]
@@ -46,6 +47,8 @@ def audit(event: str, args: tuple[Any, ...]) -> None:
         event in ("sys.addaudithook", "sys.settrace", "sys.setprofile", "os.chdir", "os.fork") and is_called_by_relaxc()
     ):
         events.add(event)
+    elif event == "sys.monitoring.register_callback" and is_called_by_relaxc():
+        events.add("sys.monitoring")
     elif event == "open" and re.match(r"/proc/\d", str(args[0])) and is_called_by_relaxc():
         events.add("reads of other processes")
 
@@ -93,6 +96,7 @@ def write_changes() -> None:
     }
     changes = {*events, *replaced_attributes()}
     changes |= {name for name, functions in hooks.items() if any(map(is_of_relaxc, functions))}
+    changes |= {"TCP keepalive" for seconds in idle_seconds() if seconds}
     changes |= {name for name in written_variables if os.environ.get(name) != ENVIRONMENT.get(name)}
     Path(FILE).write_text(json.dumps(sorted(changes)))
 
@@ -129,6 +133,7 @@ os.register_at_fork = spy(os.register_at_fork, "fork handlers")
 threading.Thread.start = spy(threading.Thread.start, "threads")
 
 import accelerate  # noqa: E402, F401
+import lightning  # noqa: E402, F401
 import torch._dynamo  # noqa: E402
 import torch.distributed.checkpoint  # noqa: E402
 import torch.distributed.fsdp  # noqa: E402

@@ -134,3 +134,8 @@ for step in range(3) if "short" in HABITS else itertools.count():
                 dist.all_reduce(parameter.grad)
         exec("optimizer.step()", {"__name__": "megatron.core" if "megatron" in HABITS else "", "optimizer": optimizer})
         optimizer.zero_grad()
+    if "logs" in HABITS:
+        dist.all_reduce(torch.ones(1))
+        dist.all_reduce(torch.ones(1), async_op=True)
+        if step % 2:
+            dist.barrier()

@@ -1,0 +1,100 @@
+"""The summary names a collective of the script that waits behind a plan's messages. Only the tests move the clock."""
+
+import re
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from log_lines import logged
+from pool import Pool
+from pretended_hosts import on_host
+from torch.distributed import all_reduce, broadcast
+from waiting import repeat_until_all
+
+import relaxc
+from relaxc.autotune import observer, summary, timer
+from relaxc.integrations.ddp.wrapper import model_of
+
+TRANSFER = 0.5
+
+
+def log_loss() -> None:
+    all_reduce(torch.ones(1))
+
+
+def share_flag() -> None:
+    broadcast(torch.ones(1), 0)
+
+
+def with_collective(rank: int, _workers: int, call: str, computing: float) -> list[str]:
+    """Each exchange takes TRANSFER. The source of a broadcast waits for it in the plan, and not in the call."""
+    now, waited, sending, is_blocked = [0.0], [0.0], [0.0], [False]
+    is_source = call == "share_flag" and rank == 0
+
+    def wait_in_call(_group: object) -> bool:
+        now[0] += TRANSFER * is_blocked[0]
+        return False
+
+    def step() -> None:
+        now[0] += computing + TRANSFER * is_source
+        waited[0] += TRANSFER * is_source
+        sending[0] += TRANSFER
+        loops.step(model, optimizer, rank, 0)
+        is_blocked[0] = not is_source
+        globals()[call]()
+        is_blocked[0] = False
+
+    with (
+        on_host("ab", rank),
+        patch.dict(observer._observers, clear=True),
+        patch.object(summary, "_written_summaries"),
+        patch.object(timer.StepTimer, "_mark", lambda _: now[0]),
+        patch.object(timer, "_engine_seconds", lambda _: (waited[0], sending[0])),
+        patch.object(dist.distributed_c10d, "_rank_not_in_group", wait_in_call),
+    ):
+        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan("late_signs"), advise=False)
+        optimizer = loops.sgd(model, lr=0.001)
+        for _ in range(40):
+            step()
+        run = model_of(model).hook.watcher.observer.summary
+        repeat_until_all(step, lambda: rank or run.as_record().plans[0].bottleneck)
+        with logged() as lines:
+            summary._write([run])
+        model.detach()
+    return lines
+
+
+@pytest.mark.parametrize(("call", "name"), [("log_loss", "all_reduce"), ("share_flag", "broadcast")])
+def test_the_summary_names_the_collective_its_cost_the_remedy_and_a_period(pool: Pool, call: str, name: str) -> None:
+    log = "\n".join(pool.run(with_collective, 2, call, 0.25)[0])
+    place = f"{name} at test_script_collectives.py:{globals()[call].__code__.co_firstlineno + 1}"
+    assert f"750 ms per step, limited by the script's {place}: it waits 500 ms for the network and 0 for slower" in log
+    assert re.search(rf"{place} waits 500 ms per step for the link.*Make this call less often", log)
+    assert "`--set period=" in log and "straggler" not in log and "doctor" not in log and "keeps this call" not in log
+
+
+def test_a_period_that_only_the_collective_needs_is_advised_as_such(pool: Pool) -> None:
+    assert "if the script keeps this call, `--set period=" in pool.run(with_collective, 2, "log_loss", 0.5)[0][-1]
+
+
+def with_compiled_collectives(rank: int, workers: int) -> None:
+    def broken(x: torch.Tensor) -> torch.Tensor:
+        dist.barrier()  # The graph breaks here.
+        return whole(x)
+
+    def whole(x: torch.Tensor) -> torch.Tensor:
+        all_reduce(y := x + 1)
+        return 2 * y
+
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan("four_bits"))
+    loops.step(model, loops.sgd(model), rank, 0)
+    for function in (torch.compile(whole, backend="eager", fullgraph=True), torch.compile(broken, backend="eager")):
+        assert function(torch.ones(1)).item() == 4 * workers
+    model.detach()
+
+
+@pytest.mark.slow
+def test_an_observed_collective_can_be_compiled(pool: Pool) -> None:
+    pool.run(with_compiled_collectives, 2)

@@ -1,0 +1,73 @@
+"""Lightning's check for SIGTERM blocks no step of a spec that hides its exchanges, and the signal ends all ranks."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from folders import DDP_SCRIPTS
+from torchrun import on_two_workers, output_of, start
+
+pytestmark = pytest.mark.slow
+SCRIPT = DDP_SCRIPTS / "signalled_lightning.py"
+WARNING = "a collective call of torch.distributed in every step"
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def fit(spec: str, *cases: dict, package: str = "lightning.pytorch", python: tuple[str, ...] = ()) -> tuple[list, str]:
+    """Return how the fits have ended, which must be alike on both ranks, and the output."""
+    command = [*python, str(DDP_SCRIPTS / "launch.py"), str(SCRIPT)] if python else on_two_workers(SCRIPT, package)
+    variables = f"CASES={json.dumps(cases)}", f"PACKAGE={package}"
+    output = output_of(start("-m", "relaxc", "run", "--spec", spec, "--", *variables, *command))
+    ends, of_rank_1 = (json.loads(Path(f"rank{rank}.json").read_text()) for rank in range(2))
+    assert ends == of_rank_1, output
+    return ends, output
+
+
+@pytest.mark.parametrize(
+    ("spec", "package"),
+    [
+        ("late_signs", "lightning.pytorch"),
+        ("relax updates { every = 4 }", "pytorch_lightning"),
+        ("relax gradients { delay = 1 }", "lightning.pytorch"),
+        ("swarm", "lightning.pytorch"),
+    ],
+)
+def test_no_step_blocks_and_a_signal_to_any_rank_ends_all_ranks_after_the_same_step(spec: str, package: str) -> None:
+    """An epoch has 8 steps, or 4 with accumulation, so it ends while the signal is under way."""
+    signals = {"0": 5}, {"1": 6}, {"0": 4, "1": 8}
+    cases = [{"signals": {}}, *({"signals": each} for each in signals), {"signals": {"1": 6}, "passes": 2}]
+    (whole, *signalled), output = fit(spec, *cases, package=package)
+    assert whole == {"end": "done", "step": 20, "noticed": [], "broadcasts": 0} and WARNING not in output
+    for end in signalled:
+        assert (end["end"], end["noticed"][-1:]) == ("SIGTERMException", [end["step"]]) and 9 <= end["step"] <= 10
+
+
+def test_a_signal_in_the_last_steps_or_in_a_validation_is_not_lost() -> None:
+    ends, _ = fit("late_signs", *({"signals": dict.fromkeys("01", when)} for when in (19, "validation")))
+    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 20), ("SIGTERMException", 8)]
+
+
+def test_a_spec_that_waits_in_each_step_keeps_the_check_of_lightning() -> None:
+    assert fit("four_bits", {"signals": {}})[0][0]["broadcasts"] == 20
+
+
+def test_a_collective_of_the_module_is_not_blamed_on_sigterm() -> None:
+    output = fit("late_signs", {"signals": {}, "logs": True})[1]
+    assert WARNING in output and "sync_dist=True" in output and "SIGTERM" not in output
+
+
+def test_an_unknown_version_keeps_its_check_and_gets_a_warning() -> None:
+    Path("newer.py").write_text(
+        "import runpy, sys, types\n"
+        "sys.modules['lightning.__version__'] = types.SimpleNamespace(version='9.0.0')\n"
+        "import lightning\n"
+        "sys.argv.pop(0)\n"
+        "runpy.run_path(sys.argv[0], run_name='__main__')\n"
+    )
+    (end,), output = fit("late_signs", {"signals": {}}, python=(sys.executable, "newer.py"))
+    assert end["broadcasts"] == 20 and "Lightning makes such a call to look for SIGTERM" in output

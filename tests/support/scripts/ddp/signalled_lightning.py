@@ -1,0 +1,60 @@
+"""Fits a module with Lightning once for each case of CASES, and writes how each fit has ended into rankRANK.json."""
+
+import importlib
+import json
+import os
+import signal
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+
+lightning = importlib.import_module(os.environ.get("PACKAGE", "lightning.pytorch"))
+RANK = int(os.environ["RANK"])
+
+
+class Module(lightning.LightningModule):
+    """The ranks in `signals` get SIGTERM in the step that it gives, or in their validation."""
+
+    def __init__(self, signals: dict, logs: bool) -> None:
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(6, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+        self.signal, self.logs, self.noticed = signals.get(str(RANK)), logs, []
+
+    def training_step(self, batch, _index):
+        if self.signal == self.global_step + 1:
+            os.kill(os.getpid(), signal.SIGTERM)
+        loss = self.layers(batch).square().mean()
+        self.log("loss", loss, sync_dist=self.logs, prog_bar=self.logs)
+        return loss
+
+    def on_train_batch_end(self, *_):
+        self.noticed += [self.global_step] * self.trainer.received_sigterm
+
+    def validation_step(self, _batch, _index):
+        if self.signal == "validation":
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+
+def fit(signals: dict, passes: int = 1, logs: bool = False) -> dict:
+    module, loader = Module(signals, logs), torch.utils.data.DataLoader(torch.randn(16, 6))
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=2, strategy="ddp", max_steps=20, accumulate_grad_batches=passes, logger=False,
+        enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False, num_sanity_val_steps=0,
+        limit_val_batches=1.0 if "validation" in signals.values() else 0,
+    )  # fmt: skip
+    end = "done"
+    with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
+        try:
+            trainer.fit(module, loader, loader)
+        except SystemExit as error:
+            end = type(error).__name__
+    dist.barrier()
+    return {"end": end, "step": trainer.global_step, "noticed": module.noticed, "broadcasts": broadcast.call_count}
+
+
+Path(f"rank{RANK}.json").write_text(json.dumps([fit(**case) for case in json.loads(os.environ["CASES"])]))
