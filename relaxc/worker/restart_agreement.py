@@ -45,7 +45,7 @@ def prepare_new_start(worker: BaseWorker, call: str) -> None:
     """
     _count_restart(worker, call)
     worker.training.drop_gathered_weights()
-    with worker.connection.collective(call):
+    with worker.connection.collective(call), worker.metrics.setting_up():
         worker.programs.end_interrupted_steps()
         worker.replica_average.average_weights(worker.connection.remaining_groups)
 
