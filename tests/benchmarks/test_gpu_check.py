@@ -1,6 +1,7 @@
 """The check of GPUs, as far as it can be tested without training. tests/gpu/test_rehearsal.py runs the whole check."""
 
 import json
+import os
 import re
 import shlex
 import socket
@@ -14,6 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import torch
+from older_pythons import older_python
 from ports import free_port
 from waiting import HANG, until
 
@@ -35,9 +37,9 @@ ENDLESS = "import time; time.sleep(3600)"
 
 
 def notebook_lines() -> list[str]:
-    """The commands of the notebook, after the cells that find and clone the checkout."""
+    """The commands of the notebook, after the cells that find and clone the checkout, and that install Python."""
     cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
-    _find, _clone, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
+    _find, _clone, _python, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
     return [line.strip().removeprefix("!") for source in others for line in source]
 
 
@@ -52,6 +54,17 @@ def test_the_first_line_keeps_the_installed_torch() -> None:
     command = [sys.executable, *shlex.split(notebook_lines()[0])[1:], *options]
     report = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, timeout=HANG, check=True).stdout
     assert [package["metadata"]["name"] for package in json.loads(report)["install"]] == ["relaxc"]
+
+
+@pytest.mark.slow
+def test_the_notebook_gets_python_3_15_on_a_host_with_an_older_one(tmp_path: Path) -> None:
+    subprocess.run([older_python("3.13"), "-m", "venv", tmp_path / "host"], check=True)
+    cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
+    (cell,) = ("".join(cell["source"]) for cell in cells if cell["id"] == "python")
+    program = f"from pathlib import Path\n{cell}\nos.system('python -m pip --version')"
+    variables = os.environ | {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    output = subprocess.check_output([tmp_path / "host/bin/python", "-c", program], env=variables, text=True)
+    assert str(tmp_path / "python-3.15") in output and "(python 3.15)" in output
 
 
 def test_an_installed_package_does_not_hide_the_benchmarks(tmp_path: Path) -> None:

@@ -30,9 +30,12 @@ def bundle_working_tree(folder: Path) -> None:
 
 
 def notebook_as_shell_script(inputs: Path) -> str:
-    """Run the first code cell with `inputs` as Kaggle's folder, and translate the other cells: only `!` and `%cd`."""
+    """Run the first code cell with `inputs` as Kaggle's folder, and translate the other cells: only `!` and `%cd`.
+
+    The cell that installs Python is left out, since the mock GPU needs the environment of the tests.
+    """
     cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
-    first, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
+    first, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code" and cell["id"] != "python")
     variables: dict[str, object] = {}
     exec("".join(first).replace("/kaggle/input", str(inputs)), variables)
     lines = [line.strip() for source in others for line in source]

@@ -18,6 +18,7 @@ from cases import some_of
 from families import FAMILIES
 from folders import DDP_SCRIPTS
 from forked_python import forked_python
+from older_pythons import older_python
 from pool import Pool
 from ports import free_port
 from torchrun import on_two_workers, output_of, start, start_command, torchrun
@@ -170,6 +171,22 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
     assert status(["run", "--spec", "allreduce", "--", sys.executable, "-c", program]) == 0
     output = capfd.readouterr()
     assert output.out == "own set()\n" and NO_EFFECT in output.err
+
+
+def test_an_older_python_starts_as_usual(capfd: pytest.CaptureFixture[str]) -> None:
+    assert status(["run", "--spec", "allreduce", "--", older_python("3.9"), "-c", "print('started')"]) == 0
+    output = capfd.readouterr()
+    assert output.out == "started\n" and "Error in sitecustomize" not in output.err
+
+
+def test_a_process_says_at_once_that_torch_was_imported_before_the_patches(capfd: pytest.CaptureFixture[str]) -> None:
+    venv.create("other", symlinks=True)
+    (packages,) = Path("other").glob("lib/python*/site-packages")
+    (packages / "torch.py").touch()
+    (packages / "plugin.pth").write_text("import torch")
+    program = "import sys; sys.exit('the script has begun')"
+    assert status(["run", "--spec", "allreduce", "--", "other/bin/python", "-c", program]) == 1
+    assert "has imported torch at Python's start" in capfd.readouterr().err.partition("the script has begun")[0]
 
 
 def test_a_python_without_relaxc_gets_a_warning_and_imports_torch(capfd: pytest.CaptureFixture[str]) -> None:

@@ -200,7 +200,7 @@ def test_nvrtc_is_chosen_among_those_that_know_the_card(monkeypatch: pytest.Monk
     assert [nvrtc.find(12, name).path for name in ("sm_80", "sm_120")] == ["old", "new"]
     installed.pop()
     error = refused(lambda: nvrtc.find(13, "sm_70"))
-    assert error.code == "RX0531" and "pip install nvidia-cuda-nvrtc-cu12" in (error.help or "")
+    assert error.code == "RX0531" and error.help == "it compiles for sm_80, sm_120"
 
 
 def test_a_gpu_newer_than_nvrtc_gets_the_kernels_of_an_older_one(monkeypatch: pytest.MonkeyPatch) -> None:
