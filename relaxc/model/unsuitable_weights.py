@@ -20,7 +20,9 @@ In the interpreter, two workers made 120 steps of AdamW on a 24 x 24 table of wh
 lost 2 % of its progress at 0.44, and 16 % at 4.4. late_signs lost 1.5 % at 4.4, and 28 % at 13. late_updates, which
 has `fitted`, lost nothing at 13, 1 % at 44, and 41 % at 440."""
 LARGEST_QUANTIZED_RMS = 10
-"""The limit for the RMS if the weights themselves are quantized. deepsqueeze lost 4 % at 13, and 54 % at 44."""
+"""The limit for the RMS if the weights themselves are quantized. deepsqueeze lost 4 % at 13, and 54 % at 44.
+
+No other limit is lower, since the normalization layers of pretrained models have dead channels and an RMS above 2."""
 USUAL_GRADIENT = 0.01
 """An estimate of SGD's step, in steps of Adam."""
 SMALL, SMALL_FRACTION = 1e-3, 0.01
@@ -90,4 +92,4 @@ def _largest_rms(body: BodyPlan, optimizer: torch.optim.Optimizer, group: int) -
     decay = setting_of(optimizer, settings, EFFECTIVE_WEIGHT_DECAY) or setting_of(optimizer, settings, "weight_decay")
     step = 1 if setting_of(optimizer, settings, "is_adaptive") else USUAL_GRADIENT
     limit = LARGEST_FITTED_DECAY if "fitted" in _field_kinds(body) else LARGEST_DECAY
-    return limit * step / decay if decay else math.inf
+    return max(limit * step / decay, LARGEST_QUANTIZED_RMS) if decay else math.inf

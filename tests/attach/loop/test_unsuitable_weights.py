@@ -86,3 +86,19 @@ def with_constants(_rank: int, _workers: int, spec: str, score: float, decay: fl
 )
 def test_large_constants(pool: Pool, spec: str, score: float, decay: float, is_refused: bool) -> None:
     pool.run(with_constants, 2, spec, score, decay, is_refused)
+
+
+def with_ordinary_weights(_rank: int, _workers: int, spec: str) -> None:
+    """An embedding has a row for padding, and a pretrained normalization layer has dead channels."""
+    torch.manual_seed(0)
+    table, gains = nn.Embedding(65, 16, padding_idx=0).weight.data, 4 * torch.rand(64).index_fill(0, torch.arange(4), 0)
+    model = Weights(table=table, gains=gains)
+    relaxed = loops.plan(spec).attach(model, optimizer := loops.sgd(model))
+    train(model, optimizer)
+    assert model.table.all() and model.gains.all()
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("spec", ["late_updates", pytest.param("late_signs", marks=slow)])
+def test_weights_of_an_ordinary_size_are_accepted_with_any_weight_decay(pool: Pool, spec: str) -> None:
+    pool.run(with_ordinary_weights, 2, spec)
