@@ -27,6 +27,18 @@ class Plain(torch.optim.Optimizer):
                 weight.sub_(weight.grad, alpha=0.1)
 
 
+class Container(torch.optim.Optimizer):
+    """Steps an optimizer of each kind, and has a parameter group of its own."""
+
+    def __init__(self, parameters, *kinds) -> None:
+        super().__init__(parameters := list(parameters), {"lr": 0.1})
+        self.optimizers = [kind(parameters[n :: len(kinds)]) for n, kind in enumerate(kinds)]
+
+    def step(self) -> None:
+        for optimizer in self.optimizers:
+            optimizer.step()
+
+
 def with_rates(rank: int, _workers: int) -> None:
     model = loops.mlp()
     optimizer = Plain(model.parameters(), betas=np.array([0.5, 0.75], np.float32))
@@ -72,6 +84,8 @@ def adaptive(rank: int, _workers: int) -> None:
     known += [type(name, (Plain,), {}) for name in ("PagedLion8bit", "MuonWithAuxAdam", "FusedLAMB")]
     known += [lambda parameters: Plain(parameters, "exp_avg_sq")]
     others = [torch.optim.SGD, torch.optim.ASGD, Plain, type("ScalarSGD", (Plain,), {})]
+    known += [lambda parameters: Container(parameters, torch.optim.AdamW, torch.optim.RMSprop)]
+    others += [lambda parameters: Container(parameters, torch.optim.SGD, torch.optim.AdamW)]
     for kind in known + others:
         model = loops.mlp()
         relaxed = loops.plan(IS_ADAPTIVE).attach(model, optimizer := kind(model.parameters()))
