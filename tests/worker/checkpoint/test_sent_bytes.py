@@ -117,3 +117,20 @@ def wrap(rank: int, workers: int, start: str) -> None:
 @pytest.mark.parametrize("start", ["random", "new head", "new row", "only rank 0 has loaded", "replicas"])
 def test_a_script_may_copy_the_initial_weights_right_after_wrapping(pool: Pool, start: str) -> None:
     pool.run(wrap, 2, start)
+
+
+def without_an_optimizer(rank: int, workers: int) -> None:
+    model = loops.mlp()
+    for weight in model.parameters():
+        weight.data *= 1 + rank / 100
+    wrapper = relaxc.DistributedDataParallel(model, spec=loops.plan(SPECS["diloco"]))
+    for step in range(2):
+        model.zero_grad()
+        loops.backward(wrapper, rank, step)
+        for weight in model.parameters():
+            weight.data -= 0.1 * weight.grad
+        loops.same(*loops.everywhere(loops.weights(model), workers))
+
+
+def test_a_loop_that_never_attaches_its_plan_gets_equal_weights(pool: Pool) -> None:
+    pool.run(without_an_optimizer, 2)
