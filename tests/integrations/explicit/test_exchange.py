@@ -129,7 +129,11 @@ def overflow(rank: int, workers: int, spec: str) -> None:
     exchange.all_reduce(gradient)
     assert not gradient.isfinite().all()
     exchange.all_reduce(gradient := values(rank, 64, 80).half())
-    assert_mean(gradient, workers, 64, 80)
+    clean = relaxc.Exchange(loops.plan(spec), gradient)
+    for _ in range(2):  # The finite elements of the first exchange may leave their residuals.
+        clean.all_reduce(expected := values(rank, 64, 80).half())
+    wanted = sum(values(each, 64, 80) for each in range(workers)) / workers
+    assert (gradient - wanted).norm() <= 1.05 * (expected - wanted).norm()
 
 
 @pytest.mark.parametrize("spec", [SPEC, loops.CODED])
