@@ -11,11 +11,16 @@ The training adds these notes to the log:
 
 import gzip
 import json
+import re
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+import relaxc
+from relaxc.build.kernels import CUDA_KERNEL
+
+TYPE_BYTES = {"double": 8, "float": 4, "uint16_t": 2, "uint8_t": 1}
 HOSTS = 2
 """The number of hosts, unless a case or a cluster has its own."""
 ALL = "-1"
@@ -44,6 +49,19 @@ class Kernel(NamedTuple):
     is_fitted: bool
     encodes: bool
     has_scales: bool = False
+
+
+def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
+    """Read from the generated source which arrays each kernel loads and stores."""
+    launches, kernels = {launch.symbol: launch for launch in plan.manifest.launches}, {}
+    for source in CUDA_KERNEL.finditer((plan.folder / "kernels.cu").read_text()):
+        launch = launches[source["symbol"]]
+        types = {array: kind for kind, array in re.findall(r"(\w+)\* const (\w+) = ", source[0])}
+        accesses = set(re.findall(r"(load|store)_elements\(tile, (\w+)", source[0]))
+        size = sum(TYPE_BYTES[types[array]] for _, array in accesses)
+        is_fitted, has_scales = "fitted::" in source[0], "read_scales(" in source[0]
+        kernels[launch.symbol] = Kernel(launch.per_block or 1, size, is_fitted, launch.encodes, has_scales)
+    return kernels
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import pytest
 from benchmarks import publish
 from benchmarks.gpu import steps
 from benchmarks.gpu.cases import METHODS, Case, clusters_of
-from benchmarks.gpu.recording import Kernel, Recording
+from benchmarks.gpu.recording import Kernel, Recording, kernels_of
 from benchmarks.gpu.replay import rates
 from benchmarks.gpu.replay.counts import Counts, count
 from benchmarks.gpu.replay.kernel_times import kernel_seconds
@@ -16,6 +16,10 @@ from benchmarks.gpu.replay.timeline import estimate
 from benchmarks.gpu.replay.traffic import SENDS, nccl_traffic
 from benchmarks.step_time.steps.timing import period_of
 from benchmarks.support.results import Results
+from relaxc.attach.plan import open_plan
+from relaxc.build.kernels import Targets
+from relaxc.compiler.driver import compile_plan
+from relaxc.compiler.pipeline import read_spec
 
 GB = 10**9
 CARD = rates.Card("slow", memory=GB, flops=GB, bus=10 * GB, channel=GB, encode=2e-9, decode=1e-9)
@@ -159,3 +163,11 @@ def test_the_command_records_only_the_selected_cases_again(tmp_path: Path, monke
         steps.main()
     assert recorded == ["fp16_hook", "powersgd_hook", "fp16_hook"]
     assert [row["estimated_ms"][0]["step"] for row in steps.RESULTS.rows()] == [50, 50]
+
+
+def test_the_bytes_of_a_kernel_are_read_from_its_source() -> None:
+    plan = open_plan(compile_plan(read_spec("two_bits"), {}, "spec", targets=Targets(cpu=False)).folder)
+    kernels = kernels_of(plan)
+    # Encoding reads the gradient, and reads and writes a residual in bf16. Decoding writes the gradient.
+    assert {kernel.bytes_per_element for name, kernel in kernels.items() if name.endswith("_encode_f32")} == {8}
+    assert {kernel.bytes_per_element for name, kernel in kernels.items() if name.endswith("_decode_f32")} == {4}

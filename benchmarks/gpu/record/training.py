@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
@@ -21,7 +20,7 @@ from benchmarks.gpu.cases import LONG_LATENCY, METHODS, MIN_STEPS, Case
 from benchmarks.gpu.record.engine_notes import note_engines
 from benchmarks.gpu.record.models import Model
 from benchmarks.gpu.record.wrappers import WRAPPERS
-from benchmarks.gpu.recording import Kernel, Recording
+from benchmarks.gpu.recording import Recording, kernels_of
 from relaxc.attach.plan import open_plan
 from relaxc.autotune.check import CheckedWorker
 from relaxc.base.run_environment import ATTACH, SPEC
@@ -35,7 +34,6 @@ FIRST_STEPS = 2
 MOST_STEPS_OF_AUTOTUNING = 30
 TIMEOUT = 900
 MEMORY_MB = 400_000
-TYPE_BYTES = {"double": 8, "float": 4, "uint16_t": 2, "uint8_t": 1}
 
 
 @cache
@@ -57,18 +55,6 @@ def record(case: Case) -> Recording:
     )
     kernels = kernels_of(plan) if plan else {}
     return Recording(log, case.gpus, method.measured_steps, is_sliced, method.is_sharded, kernels)
-
-
-def kernels_of(plan: relaxc.Plan) -> dict[str, Kernel]:
-    """Read from the generated source which arrays each kernel loads and stores."""
-    launches, kernels = {launch.symbol: launch for launch in plan.manifest.launches}, {}
-    for source in CUDA_KERNEL.finditer((plan.folder / "kernels.cu").read_text()):
-        launch = launches[source["symbol"]]
-        accesses = set(re.findall(r"(load|store)_elements<(\w+)>\((\w+)", source[0]))
-        size = sum(TYPE_BYTES[kind] for _, kind, _ in accesses)
-        is_fitted, has_scales = "fitted::" in source[0], "read_scales(" in source[0]
-        kernels[launch.symbol] = Kernel(launch.per_block or 1, size, is_fitted, launch.encodes, has_scales)
-    return kernels
 
 
 def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
