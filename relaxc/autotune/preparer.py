@@ -67,7 +67,7 @@ class TrialPreparer:
             self._builds[spec] = PlanBuild(spec, self._device, dtypes, self._is_idle)
 
     def pause(self) -> bool:
-        """Give the builds some time, unless they have had too much. All processes get the same result."""
+        """Sleep while the builds go on, and return True. After MOST_PAUSES calls, return False on all processes."""
         self._pauses += 1
         if is_patient := self._pauses <= MOST_PAUSES:
             time.sleep(PAUSE)

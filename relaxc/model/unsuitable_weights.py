@@ -80,7 +80,10 @@ def _field_kinds(body: BodyPlan) -> set[str]:
 
 
 def _quantizes_weights_or_updates(body: BodyPlan) -> bool:
-    """Whether the elements share a step or a budget. Equal replicas without a copy of the weights send gradients."""
+    """Whether the body quantizes weights or updates, so that one huge element spoils its block's step or budget.
+
+    If the replicas stay equal and no state copies the weights, the body sends gradients.
+    """
     sends_them = _writes_weights(body) and (bool(body.weight_states) or body.replication != "replicated")
     return sends_them and not _field_kinds(body) <= {"real", *FLOAT_BYTES}
 

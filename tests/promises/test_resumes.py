@@ -139,7 +139,8 @@ def count_of_old_state(rank: int, _workers: int, release: str, loads_optimizer: 
 @pytest.mark.parametrize("release", ["0.10.0", "0.11.0"])
 def test_the_optimizer_tells_the_steps_of_a_state_that_has_counted_passes(pool: Pool, release: str) -> None:
     iterations, log = pool.run(count_of_old_state, 3, release, True)[0]
-    assert iterations == SAVED and "40 backward passes, so the run goes on from the optimizer's step" in log
+    assert iterations == SAVED
+    assert "40 backward passes but no steps, so the run goes on from the optimizer's step" in log
     assert "too high if a step had several passes" in pool.run(count_of_old_state, 3, release, False)[0][1]
 
 
