@@ -1,11 +1,13 @@
 """The failure detector: liveness sockets, their history, and the verdicts on awaited workers."""
 
+import itertools
 import os
 import resource
 import signal
 import socket
 import subprocess
 import sys
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -71,6 +73,40 @@ def test_a_process_answers_while_it_holds_the_gil_is_silent_while_stopped_and_ha
     program.kill()
     program.wait()
     assert until(lambda: verdict(1000)) == ENDED
+
+
+def _with_traffic(monkeypatch: pytest.MonkeyPatch, host: str) -> None:
+    """Pretend that another process of `host` exchanges data with this one."""
+    total = itertools.count(step=1 << 20)
+    monkeypatch.setattr(failure_detector, "bytes_by_host", lambda: Counter({host: next(total)}))
+
+
+def test_the_traffic_of_its_host_does_not_excuse_a_stopped_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    process = silent_socket().process
+    _with_traffic(monkeypatch, process.host)
+    assert ask([process], 0.05) == {process: NoAnswer.SILENT}
+
+
+def test_a_question_whose_handshake_waits_during_a_transfer_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+    _with_traffic(monkeypatch, "127.0.0.1")
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        process = Process("name", *full.getsockname())
+        assert ask([process], 0.05) == {process: NoAnswer.QUEUED}
+
+
+def test_a_transfer_pauses_the_silence_and_only_an_answer_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    process, tracker, clock = Process("name", "host", 1), Tracker(), SimpleNamespace(now=0.0)
+    monkeypatch.setattr(failure_detector, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def silence_after(reply: Answer | NoAnswer) -> float:
+        clock.now += 1
+        monkeypatch.setattr(failure_detector, "ask", lambda _: {process: reply})
+        tracker.ask([process], 0)
+        return tracker[process].silence
+
+    answer, silent, queued = Answer(1, 0.0, False), NoAnswer.SILENT, NoAnswer.QUEUED
+    replies = answer, queued, queued, silent, queued, silent, answer
+    assert list(map(silence_after, replies)) == [0, 0, 0, 1, 1, 2, 0]
 
 
 def test_a_refusal_is_no_end_if_the_process_has_never_answered() -> None:
