@@ -32,6 +32,7 @@ def defer_sigterm(lightning: Any) -> None:
     if not (lightning.__version__.startswith(KNOWN_VERSIONS) and hasattr(loop, "_broadcast_sigterm_tensor")):
         return
     broadcast, notify = loop._broadcast_sigterm_tensor, connector._sigterm_notifier_fn
+    start_evaluation = lightning.loops._EvaluationLoop.on_run_start
     polls = WeakKeyDictionary[Any, _Polls]()
 
     def check(self: Any) -> None:
@@ -39,6 +40,14 @@ def defer_sigterm(lightning: Any) -> None:
             broadcast(self)
         elif not self.trainer.fit_loop._should_accumulate() and self._batches_that_stepped % POLL_STEPS == 0:
             polls.setdefault(self.trainer, _Polls()).advance(self.trainer)
+
+    def check_before_validation(self: Any) -> None:
+        """Share the signals so far, since a rank that has one would leave the validation without the others."""
+        own = polls.get(self.trainer) if self is self.trainer.fit_loop.epoch_loop.val_loop else None
+        for _ in range(2):  # The poll in flight may be older than a signal.
+            if own is not None and not own.has_found_signal:
+                own.advance(self.trainer)
+        start_evaluation(self)
 
     def note_signal(self: Any, number: int, frame: Any) -> None:
         if not _hides_exchanges():
@@ -54,6 +63,7 @@ def defer_sigterm(lightning: Any) -> None:
         return bool(self._signal_connector.received_sigterm and (not trains_on or self.fit_loop.done))
 
     patch(loop, "_TrainingEpochLoop._broadcast_sigterm_tensor", check)
+    patch(lightning.loops._EvaluationLoop, "_EvaluationLoop.on_run_start", check_before_validation)
     patch(connector, "_SignalConnector._sigterm_notifier_fn", note_signal)
     patch(lightning.Trainer, "Trainer.received_sigterm", property(received_sigterm))
 

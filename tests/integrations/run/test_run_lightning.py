@@ -48,8 +48,14 @@ def test_no_step_blocks_and_a_signal_to_any_rank_ends_all_ranks_after_the_same_s
 
 
 def test_a_signal_in_the_last_steps_or_in_a_validation_is_not_lost() -> None:
-    ends, _ = fit("late_signs", *({"signals": dict.fromkeys("01", when)} for when in (19, "validation")))
+    whens = 19, "validation"
+    ends, _ = fit("late_signs", *({"signals": dict.fromkeys("01", when), "validates": True} for when in whens))
     assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 20), ("SIGTERMException", 8)]
+
+
+def test_a_signal_to_one_rank_just_before_a_validation_ends_all_ranks_in_it() -> None:
+    ends, _ = fit("late_signs", *({"signals": each, "validates": True} for each in ({"0": 7}, {"1": 6})))
+    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 8)] * 2
 
 
 def test_a_spec_that_waits_in_each_step_keeps_the_check_of_lightning() -> None:

@@ -40,12 +40,12 @@ class Module(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters())
 
 
-def fit(signals: dict, passes: int = 1, logs: bool = False) -> dict:
+def fit(signals: dict, passes: int = 1, logs: bool = False, validates: bool = False) -> dict:
     module, loader = Module(signals, logs), torch.utils.data.DataLoader(torch.randn(16, 6))
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_steps=20, accumulate_grad_batches=passes, logger=False,
         enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False, num_sanity_val_steps=0,
-        limit_val_batches=1.0 if "validation" in signals.values() else 0,
+        limit_val_batches=1.0 if validates else 0,
     )  # fmt: skip
     end = "done"
     with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
