@@ -88,8 +88,10 @@ def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
     model = torch.nn.Linear(20, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     relaxed = relaxc.compile("relax gradients").attach(model, optimizer, membership=membership)
+    earlier_bytes = 0
     for iteration in range(6):
         if iteration in {2, 4}:
+            earlier_bytes += relaxed._worker.connection.groups.traffic.bytes_sent
             membership.current.has_ended = True
         model(torch.randn(4, 20)).square().mean().backward()
         optimizer.step()
@@ -97,7 +99,8 @@ def train_in_three_views(rank: int, workers: int, port: int) -> list[float]:
     assert (membership.view.number, relaxed.iterations) == (3, 6)
     metrics = relaxed.metrics()  # the interval spans all views
     assert (metrics["iterations"], metrics["members"]) == (6, 2)
-    assert metrics["bytes_sent"] > 2 * 8192, "the messages of the earlier views count"
+    last_bytes = relaxed._worker.connection.groups.traffic.bytes_sent
+    assert metrics["bytes_sent"] >= earlier_bytes + last_bytes > last_bytes, "the messages of the earlier views count"
     relaxed.detach()
     return torch.cat([p.detach().flatten() for p in model.parameters()]).tolist()
 
