@@ -1,5 +1,6 @@
 """docs/reference/errors.md explains each error code, and its examples cause the errors."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -41,6 +42,17 @@ def test_an_example_causes_its_error_alone(entry: ErrorEntry, tmp_path: Path) ->
     diagnostics = errors if checked is None else checked.warnings
     raised_in_training = entry.code >= "RX0600"
     assert {d.code for d in diagnostics} == (set() if raised_in_training else {entry.code})
+    assert entry.remedy or (diagnostics and all(d.help for d in diagnostics))
+
+
+def test_an_error_without_a_remedy_is_raised_with_a_help() -> None:
+    """The errors of specs are checked with their examples."""
+    codes = {entry.code for entry in ENTRIES.values() if not entry.remedy and entry not in SPEC_EXAMPLES}
+    texts = (path.read_text("utf-8") for path in PACKAGE.rglob("*.py"))
+    nodes = (node for text in texts if any(code in text for code in codes) for node in ast.walk(ast.parse(text)))
+    calls = [n.args for n in nodes if isinstance(n, ast.Call) and n.args and getattr(n.args[0], "value", 0) in codes]
+    assert {code.value for code, *_ in calls} == codes
+    assert not [code.value for code, *texts in calls if len(texts) < 2]
 
 
 def test_explain_prints_an_entry(capsys: pytest.CaptureFixture[str]) -> None:
@@ -50,5 +62,7 @@ def test_explain_prints_an_entry(capsys: pytest.CaptureFixture[str]) -> None:
     assert (
         "    model = DistributedDataParallel(model)\n" in shown and "\nRemedy: give `attach` the bare model." in shown
     )
+    assert main.status(["explain", "RX0102"]) == 0
+    assert capsys.readouterr().out.endswith("    relax gradients { delay = 1, delay = 2 }\n")
     assert main.status(["explain", "RX403"]) == 2
     assert capsys.readouterr().err == "relaxc: there is no error RX403: did you mean `RX0403`?\n"
