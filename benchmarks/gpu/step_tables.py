@@ -1,19 +1,15 @@
-"""The tables and the plot of the counted calls and the estimated steps."""
+"""The tables of the counted calls and the estimated steps."""
 
 from collections.abc import Iterable, Sequence
 
-from matplotlib.figure import Figure
-
-from benchmarks.gpu.cases import BASELINES, CASES, CLUSTERS, LONG_LATENCY, METHODS, MODEL_NAMES, ONE_HOST, PLANS
+from benchmarks.gpu.cases import CASES, CLUSTERS, LONG_LATENCY, METHODS, MODEL_NAMES
 from benchmarks.gpu.recording import HOSTS
 from benchmarks.gpu.replay.rates import Cluster
 from benchmarks.gpu.steps import RESULTS
-from benchmarks.support import plots
 from benchmarks.support.results import Row
 from benchmarks.support.tables import table
 
 COLUMNS = [(model, cluster) for model, clusters in CLUSTERS.items() for cluster in clusters]
-PLOTTED = [("gpt2", CLUSTERS["gpt2"][1]), ("gpt2", CLUSTERS["gpt2"][2]), ("llama1b", CLUSTERS["llama1b"][1])]
 """The models and clusters of the plot."""
 SHARDED = [name for name, method in METHODS.items() if method.is_sharded]
 COUNTS = {"kernels": "kernels", "operators": "operators", "nccl_groups": "NCCL groups", "host_waits": "host waits"}
@@ -73,17 +69,6 @@ def synchronize() -> str:
     return by_cluster(methods, columns, "step", "step_with_synchronize")
 
 
-def one_host() -> str:
-    def step(method: str) -> str:
-        return f"{cell(best_estimate('gpt2', method, ONE_HOST))} ms"
-
-    return (
-        f"For GPT-2 on one host with {ONE_HOST.gpus} {ONE_HOST.card.name} cards, we estimate a step of {step('ddp')} "
-        f"with DDP, {step('fp16_hook')} with its fp16 hook, {step('four_bits')} with `four_bits`, and {step('alone')} "
-        "without any exchange."
-    )
-
-
 def sharded() -> str:
     rows = [
         [title(model, cluster), METHODS[method].label, *(cell(estimate, [name]) for name in BREAKDOWN)]
@@ -117,16 +102,3 @@ def counts() -> str:
         for row in RESULTS.rows(case=case.name, model="llama1b")
     ]
     return table(["measured for a step of Llama-1B", "hosts x GPUs", *COUNTS.values(), *BYTES.values()], rows)
-
-
-def draw_steps(figure: Figure) -> None:
-    methods = (*BASELINES, *PLANS)
-    labels = [METHODS[method].label.replace("`", "") for method in methods]
-    colours = [plots.RELAXC if each in PLANS else plots.BASELINE if each == "ddp" else plots.OTHER for each in methods]
-    for axes, (model, cluster) in zip(figure.subplots(1, len(PLOTTED), sharey=True), PLOTTED, strict=True):
-        estimates = [best_estimate(model, method, cluster) for method in methods]
-        bars = axes.barh(labels, [each.get("step", 0) for each in estimates], color=colours)
-        axes.bar_label(bars, list(map(cell, estimates)), padding=3)
-        axes.set(title=f"{MODEL_NAMES[model]}\n{cluster.name}", xlabel="estimated ms of a step")
-        axes.margins(x=0.25)
-        axes.yaxis.set_inverted(True)
