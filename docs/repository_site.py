@@ -3,15 +3,23 @@
 The source folder of Sphinx is the repository, so a link to a page outside of docs/ works as any other link does.
 """
 
+import os
 import posixpath
 import re
+from contextlib import redirect_stdout
+from io import StringIO
 from pathlib import Path
+from unittest.mock import patch
 
 from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
 
+from relaxc.cli import commands
+from relaxc.cli.main import status
+
 CONTENTS = "docs/README"
+COMMANDS_PAGE = "docs/reference/commands"
 ENTRY = re.compile(r"^- \[(?P<title>.+)\]\((?P<path>.+)\.md\)$", re.MULTILINE)
 
 
@@ -26,6 +34,22 @@ def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += "\n".join(
             ["\n```{toctree}", f":caption: {section.splitlines()[0]}", ":hidden:", "", *entries, "```\n"]
         )
+
+
+def add_help_of_commands(app: Sphinx, page: str, source: list[str]) -> None:
+    """Append the help of each command to the page of the commands."""
+    if page != COMMANDS_PAGE:
+        return
+    app.env.note_dependency(commands.__file__)
+    sections = [f"## relaxc {name}\n\n{help_of(name)}" for name in commands.COMMANDS]
+    source[0] = "\n".join([source[0], help_of(), *sections])
+
+
+def help_of(*command: str) -> str:
+    output = StringIO()
+    with redirect_stdout(output), patch.dict(os.environ, COLUMNS="100", NO_COLOR="1"):
+        status([*command, "--help"])
+    return f"```text\n{output.getvalue().strip()}\n```\n"
 
 
 def allow_unlisted_page(app: Sphinx, _doctree: nodes.document) -> None:
@@ -56,6 +80,7 @@ def write_entrance(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", add_navigation)
+    app.connect("source-read", add_help_of_commands)
     app.connect("doctree-read", allow_unlisted_page)
     app.connect("doctree-read", resolve_folders)
     app.connect("build-finished", write_entrance)
