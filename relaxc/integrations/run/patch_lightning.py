@@ -1,12 +1,15 @@
 """Replaces Lightning's check for SIGTERM, which blocks on the link in each step, if the spec hides its exchanges.
 
 The ranks instead start a *poll* every few steps, and read its result when the next poll is due. So all ranks learn of
-a signal in the same step, whichever rank has got it, and Lightning then ends them after this step.
+a signal in the same step, whichever rank has got it, and Lightning then ends them after this step. Before and
+after a validation, and at the end of the training, they wait for a poll.
 """
 # ruff: noqa: SLF001
 
 import os
 from contextlib import suppress
+from datetime import timedelta
+from enum import IntEnum
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -24,6 +27,16 @@ from relaxc.integrations.ddp.wrapper import plan_of
 KNOWN_VERSIONS = ("2.5.", "2.6.")
 POLL_STEPS = 3
 """A poll may take this many steps without delaying one. Each of its messages may queue behind a whole exchange."""
+LEAVING_TIMEOUT = timedelta(seconds=20)
+"""How long a rank that leaves a validation waits for the others. They may be in a collective of the module."""
+GROUP_TIMEOUT = timedelta(0)
+"""With this value, `Work.wait` uses the timeout of the process group."""
+
+
+class _Signal(IntEnum):
+    NONE = 0
+    RECEIVED = 1
+    HAS_LEFT_VALIDATION = 2
 
 
 def defer_sigterm(lightning: Any) -> None:
@@ -32,7 +45,6 @@ def defer_sigterm(lightning: Any) -> None:
     if not (lightning.__version__.startswith(KNOWN_VERSIONS) and hasattr(loop, "_broadcast_sigterm_tensor")):
         return
     broadcast, notify = loop._broadcast_sigterm_tensor, connector._sigterm_notifier_fn
-    start_evaluation = lightning.loops._EvaluationLoop.on_run_start
     polls = WeakKeyDictionary[Any, _Polls]()
 
     def check(self: Any) -> None:
@@ -40,14 +52,6 @@ def defer_sigterm(lightning: Any) -> None:
             broadcast(self)
         elif not self.trainer.fit_loop._should_accumulate() and self._batches_that_stepped % POLL_STEPS == 0:
             polls.setdefault(self.trainer, _Polls()).advance(self.trainer)
-
-    def check_before_validation(self: Any) -> None:
-        """Share the signals so far, since a rank that has one would leave the validation without the others."""
-        own = polls.get(self.trainer) if self is self.trainer.fit_loop.epoch_loop.val_loop else None
-        for _ in range(2):  # The poll in flight may be older than a signal.
-            if own is not None and not own.has_found_signal:
-                own.advance(self.trainer)
-        start_evaluation(self)
 
     def note_signal(self: Any, number: int, frame: Any) -> None:
         if not _hides_exchanges():
@@ -59,13 +63,48 @@ def defer_sigterm(lightning: Any) -> None:
 
     def received_sigterm(self: Any) -> bool:
         """Hide the signal from a rank that must train on until the others know of it."""
-        trains_on = self.training and self in polls and not polls[self].has_found_signal
-        return bool(self._signal_connector.received_sigterm and (not trains_on or self.fit_loop.done))
+        trains_on = self.training and self in polls and not polls[self].agreed
+        return bool(self._signal_connector.received_sigterm and not trains_on)
 
     patch(loop, "_TrainingEpochLoop._broadcast_sigterm_tensor", check)
-    patch(lightning.loops._EvaluationLoop, "_EvaluationLoop.on_run_start", check_before_validation)
     patch(connector, "_SignalConnector._sigterm_notifier_fn", note_signal)
     patch(lightning.Trainer, "Trainer.received_sigterm", property(received_sigterm))
+    _poll_outside_of_steps(lightning, polls)
+
+
+def _poll_outside_of_steps(lightning: Any, polls: WeakKeyDictionary[Any, _Polls]) -> None:
+    evaluation, fit = lightning.loops._EvaluationLoop, lightning.loops._FitLoop
+    run_evaluation, reduce_metrics, end_fit = evaluation.run, evaluation._store_dataloader_outputs, fit.on_run_end
+    terminated = lightning.utilities.exceptions.SIGTERMException
+
+    def polls_of_validation(loop: Any) -> _Polls | None:
+        return polls.get(loop.trainer) if loop is loop.trainer.fit_loop.epoch_loop.val_loop else None
+
+    def validate(self: Any) -> Any:
+        """Let a rank leave at once on a signal. The ranks may have different numbers of batches, so they can't poll."""
+        if (own := polls_of_validation(self)) is None:
+            return run_evaluation(self)
+        own.agree(self.trainer)
+        try:
+            return run_evaluation(self)
+        except terminated:
+            if own.agreed != _Signal.HAS_LEFT_VALIDATION:
+                own.agree(self.trainer, has_left=True)
+            raise
+
+    def check_before_metrics(self: Any) -> None:
+        if (own := polls_of_validation(self)) is not None and own.agree(self.trainer) == _Signal.HAS_LEFT_VALIDATION:
+            raise terminated
+        reduce_metrics(self)
+
+    def check_after_training(self: Any) -> None:
+        if self.trainer in polls and polls[self.trainer].agree(self.trainer):
+            raise terminated
+        end_fit(self)
+
+    patch(evaluation, "_EvaluationLoop.run", validate)
+    patch(evaluation, "_EvaluationLoop._store_dataloader_outputs", check_before_metrics)
+    patch(fit, "_FitLoop.on_run_end", check_after_training)
 
 
 @cache
@@ -76,30 +115,42 @@ def _hides_exchanges() -> bool:
 
 
 class _Polls:
-    """The polls of one trainer. At most one is in flight."""
+    """The polls of one trainer. At most one is in flight. All public methods are collective."""
 
     def __init__(self) -> None:
-        self.has_found_signal = False
+        self.agreed = _Signal.NONE
+        """The highest signal of all ranks in the last poll that was read."""
         self._in_flight: tuple[Any, torch.Tensor] | None = None
 
     def advance(self, trainer: Any) -> None:
-        """Read the last poll, and start the next one unless the ranks are about to end. Collective."""
-        last, self._in_flight, self.has_found_signal = self._in_flight, None, False
+        """Read the last poll, and start the next one unless the ranks are about to end."""
+        if not self._read(trainer):
+            self._start(trainer)
+
+    def agree(self, trainer: Any, has_left: bool = False) -> _Signal:
+        """Start a poll, and wait for its result."""
+        self._read(trainer)
+        self._start(trainer, has_left)
+        return self._read(trainer, LEAVING_TIMEOUT if has_left else GROUP_TIMEOUT)
+
+    def _start(self, trainer: Any, has_left: bool = False) -> None:
+        signal = _Signal.HAS_LEFT_VALIDATION if has_left else _Signal(trainer._signal_connector.received_sigterm)
+        has_gloo = "cpu:gloo" in dist.get_backend_config()
+        device = "cpu" if has_gloo else trainer.strategy.root_device
+        signals = torch.full((dist.get_world_size(),), signal, dtype=torch.uint8, device=device)
         with suppress(RuntimeError), own_calls(default_group()):  # If a rank is lost, the plan names it.
-            if last is not None:
-                work, flags = last
-                with blocking_all_timers():
-                    work.wait()
-                self.has_found_signal = bool(flags.any())
-            if self.has_found_signal:
-                trainer._signal_connector.received_sigterm = True
+            if has_gloo:  # Its all-reduce takes several round trips for each rank.
+                self._in_flight = dist.all_to_all_single(signals, signals.clone(), async_op=True), signals
             else:
-                self._in_flight = _start_poll(trainer._signal_connector.received_sigterm, trainer.strategy.root_device)
+                self._in_flight = dist.all_reduce(signals, dist.ReduceOp.MAX, async_op=True), signals
 
-
-def _start_poll(has_signal: bool, device: torch.device) -> tuple[Any, torch.Tensor]:
-    has_gloo = "cpu:gloo" in dist.get_backend_config()
-    flags = torch.full((dist.get_world_size(),), has_signal, dtype=torch.uint8, device="cpu" if has_gloo else device)
-    if has_gloo:  # Its all-reduce takes several round trips for each rank.
-        return dist.all_to_all_single(flags, flags.clone(), async_op=True), flags
-    return dist.all_reduce(flags, dist.ReduceOp.MAX, async_op=True), flags
+    def _read(self, trainer: Any, timeout: timedelta = GROUP_TIMEOUT) -> _Signal:
+        last, self._in_flight, self.agreed = self._in_flight, None, _Signal.NONE
+        if last is not None:
+            work, signals = last
+            with suppress(RuntimeError), blocking_all_timers():
+                work.wait(timeout)
+                self.agreed = _Signal(int(signals.max()))
+        if self.agreed:
+            trainer._signal_connector.received_sigterm = True
+        return self.agreed

@@ -47,10 +47,11 @@ def test_no_step_blocks_and_a_signal_to_any_rank_ends_all_ranks_after_the_same_s
         assert (end["end"], end["noticed"][-1:]) == ("SIGTERMException", [end["step"]]) and 9 <= end["step"] <= 10
 
 
-def test_a_signal_in_the_last_steps_or_in_a_validation_is_not_lost() -> None:
-    whens = 19, "validation"
-    ends, _ = fit("late_signs", *({"signals": dict.fromkeys("01", when), "validates": True} for when in whens))
-    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 20), ("SIGTERMException", 8)]
+@pytest.mark.parametrize("ranks", ["01", "0", "1"])
+def test_a_signal_in_the_last_steps_or_in_a_validation_ends_all_ranks(ranks: str) -> None:
+    cases = (19, False), (19, True), ("validation", True)
+    ends, _ = fit("late_signs", *({"signals": dict.fromkeys(ranks, when), "validates": does} for when, does in cases))
+    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", step) for step in (20, 20, 8)]
 
 
 def test_a_signal_to_one_rank_just_before_a_validation_ends_all_ranks_in_it() -> None:

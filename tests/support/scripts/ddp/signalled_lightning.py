@@ -35,6 +35,7 @@ class Module(lightning.LightningModule):
     def validation_step(self, _batch, _index):
         if self.signal == "validation":
             os.kill(os.getpid(), signal.SIGTERM)
+        self.log("held_out", 1.0, sync_dist=True)
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters())
