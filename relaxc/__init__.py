@@ -9,6 +9,7 @@ uses an `Exchange`.
 """
 
 from typing import TYPE_CHECKING, Any
+lazy from importlib import import_module
 
 from relaxc.version import __version__
 
@@ -61,8 +62,6 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     """Import a public name when it is first used, since most of them import torch and the command line does not."""
     if name in _MODULES:
-        from importlib import import_module
-
         if _MODULES[name] != "api":
             # Under `relaxc run`, the import of torch imports modules of relaxc, which must not be half imported then.
             import_module("torch")

@@ -4,6 +4,7 @@ torch assumes that a tensor with the same name on several ranks has the same val
 ranks that write. With local steps or gossip, Adam's two moments would then come from different replicas. A weight with
 a nonzero first moment and a second moment of 0 would get a huge update after the resume.
 """
+# ruff: noqa: PLC0415 - a failed import only causes a warning
 
 from functools import cache, wraps
 from typing import Any

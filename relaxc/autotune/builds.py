@@ -22,7 +22,8 @@ from relaxc.build.kernels import ALL_DTYPES, Targets, architecture_for
 from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError, RelaxError
 from relaxc.predict.cost_model import CANDIDATES
-lazy from relaxc.attach.plan import Plan
+lazy from relaxc.attach.plan import Plan, open_plan
+lazy from relaxc.compiler import driver, pipeline
 
 KIND = "autotuned"
 """The folder of these plans in the cache."""
@@ -98,8 +99,6 @@ class PlanBuild:
         return self._error if self._call is None else self._call.error
 
     def _open(self, built: BuildResult) -> None:
-        from relaxc.attach.plan import open_plan
-
         try:
             self._plan = replace(open_plan(Path(built.folder)), runtime=Path(built.runtime))
         except RelaxError as error:  # The user may delete the cache at any time.
@@ -129,8 +128,6 @@ def build(request: BuildRequest) -> BuildResult:
 
 def _build_plan(request: BuildRequest) -> Path:
     def write(folder: Path) -> None:
-        from relaxc.compiler import driver, pipeline
-
         # A file in the working directory must not hide a spec of the library.
         source = pipeline.read_spec(resources.folder("specs") / f"{request.spec}.relax")
         # On a GPU, only the self-test and offloading need the CPU's kernels.

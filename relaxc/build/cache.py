@@ -24,13 +24,16 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
+lazy import fcntl
 
 import msgspec
+lazy from filelock import FileLock, Timeout  # A cache hit needs no lock.
 
 from relaxc.base import resources
 from relaxc.base.resources import cache_folder, why_untrusted
 from relaxc.errors import BuildError
 from relaxc.version import __version__
+lazy from relaxc.base.background import has_idle_priority
 
 Report = Callable[[str], None]
 """Takes one line of progress, without a line end."""
@@ -156,8 +159,6 @@ def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report
 
 def _lock_name(key: str) -> str:
     """Return the name of a build's lock. Idle-priority builds may starve, so they have a lock of their own."""
-    from relaxc.base.background import has_idle_priority  # imported here to keep cache hits fast
-
     return f".{key}.idle" if has_idle_priority() else f".{key}.lock"
 
 
@@ -213,8 +214,6 @@ def temporary_folder(target: Path, mode: int) -> Iterator[Path]:
 
 @contextmanager
 def _locked(path: Path, what: str, report: Report, status: Status | None) -> Iterator[None]:
-    from filelock import FileLock, Timeout  # imported here to keep cache hits fast
-
     path = _lockable(path)
     lock = FileLock(path)
     deadline = time.monotonic() + LOCK_TIMEOUT
@@ -241,8 +240,6 @@ def _lockable(path: Path) -> Path:
 
     A lock only has to keep the processes of this host from building the same entry at once.
     """
-    import fcntl
-
     with tempfile.TemporaryFile(dir=path.parent) as probe, suppress(OSError):
         fcntl.flock(probe, fcntl.LOCK_EX)
         return path

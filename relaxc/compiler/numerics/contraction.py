@@ -10,11 +10,14 @@ import math
 from functools import cache, lru_cache
 from math import exp, isfinite
 from typing import Any
+lazy from statistics import NormalDist
 
+lazy import numpy as np  # `relaxc check` starts faster without numpy.
 lazy from numpy.typing import NDArray
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.plan.random_numbers import message_key, parameter_keys, permutation
+lazy from relaxc.compiler.numerics.codecs import decode, encode
 
 ELEMENTS = 8192
 MAX_FITTED_BLOCKS = 16
@@ -76,8 +79,6 @@ def hides_overflows(codec: Codec) -> bool:
 @cache
 def heavy_tailed_sample() -> NDArray[Any]:
     """Return normal values times log-normal factors, as f32: like gradients, they differ widely in size."""
-    import numpy as np
-
     factors = [exp(LOG_DEVIATION * float(value)) for value in _normal_sample(SEED + 1)]
     return np.asarray(_normal_sample(SEED) * np.array(factors, np.float32))
 
@@ -94,9 +95,6 @@ def _shortened(codec: Codec, sample: NDArray[Any]) -> NDArray[Any]:
 
 
 def _round_trip(codec: Codec, value: NDArray[Any]) -> NDArray[Any]:
-    # `relaxc check` starts faster without numpy.
-    from relaxc.compiler.numerics.codecs import decode, encode
-
     keys = parameter_keys(message_key(SEED, 0, 0, 0), 0)
     return decode(codec, encode(codec, value, keys), value.size, value.dtype)
 
@@ -104,9 +102,5 @@ def _round_trip(codec: Codec, value: NDArray[Any]) -> NDArray[Any]:
 @cache
 def _normal_sample(seed: int) -> NDArray[Any]:
     """The quantiles of the normal distribution in random order."""
-    from statistics import NormalDist
-
-    import numpy as np
-
     quantiles = [NormalDist().inv_cdf((number + 0.5) / ELEMENTS) for number in permutation(ELEMENTS, seed)]
     return np.array(quantiles, np.float32)

@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from relaxc.errors import ModelError
+lazy from relaxc.attach.plan import Plan
+lazy from relaxc.worker.setup.argument_checks import process_group
 
 
 def sort_arguments(
@@ -16,9 +18,6 @@ def sort_arguments(
         TypeError: Neither function has an argument of this name.
         ModelError: (RX0457) The arguments name several groups.
     """
-    from relaxc.attach.plan import Plan
-    from relaxc.worker.setup.argument_checks import process_group
-
     names = inspect.signature(Plan.attach).parameters.keys() - {"self", "model"}
     attach_args = {name: value for name, value in kwargs.items() if name in names}
     bound = inspect.signature(ddp_init).bind(None, None, *args, **{k: v for k, v in kwargs.items() if k not in names})

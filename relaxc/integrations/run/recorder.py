@@ -130,8 +130,6 @@ class _Recorder:
 
     @cached_property
     def _models(self) -> TrainedModels:
-        from relaxc.integrations.run.models import TrainedModels  # Only processes that train need the checks.
-
         return TrainedModels(self._note_gradient)
 
     @never_compiled

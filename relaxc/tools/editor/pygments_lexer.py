@@ -6,6 +6,9 @@ from typing import Any
 from pygments.lexer import Lexer
 from pygments.token import Comment, Keyword, Name, Number, Operator, String, Text
 
+# Pygments imports all registered lexers when any program looks for one, so the compiler is imported late.
+lazy from relaxc.tools.editor.highlighting import Highlight, highlights
+
 
 class RelaxLexer(Lexer):
     """Highlights `.relax` files. Text with mistakes gives no error token, since documents show such examples."""
@@ -16,9 +19,6 @@ class RelaxLexer(Lexer):
 
     def get_tokens_unprocessed(self, text: str) -> Iterator[tuple[int, Any, str]]:
         """Yield the offset, the type and the text of each token."""
-        # Pygments imports all registered lexers when any program looks for one, so the compiler is imported late.
-        from relaxc.tools.editor.highlighting import Highlight, highlights
-
         types = {
             Highlight.COMMENT: Comment.Single,
             Highlight.STRING: String.Double,

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+lazy from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded, local_shard, shard_position
 from relaxc.build import native
@@ -113,8 +114,6 @@ def wrap(parameter: Any, value: Any) -> Any:
     """Undo `unwrap` for a state of `parameter`, with the mesh of this replica."""
     if not is_unwrapped(value):
         return value
-    from torch.distributed.tensor import DTensor, Replicate, Shard
-
     placements = [Replicate() if dimension is None else Shard(dimension) for dimension in value["dimensions"]]
     if value["dimensions"] == unwrap(parameter)["dimensions"]:
         placements = parameter.placements  # They also say how FSDP and tensor parallelism interleave their shards.

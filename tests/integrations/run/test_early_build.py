@@ -92,10 +92,10 @@ def test_no_build_waits_for_one_with_the_idle_priority(monkeypatch: pytest.Monke
         return cache.get_or_build("kind", "key", build, what="the entry", report=pytest.fail)
 
     def overtaken(_folder: Path) -> None:
-        monkeypatch.setattr("relaxc.base.background.has_idle_priority", lambda: False)
+        monkeypatch.setattr("relaxc.build.cache.has_idle_priority", lambda: False)
         get(lambda folder: (folder / "urgent").touch())
 
-    monkeypatch.setattr("relaxc.base.background.has_idle_priority", lambda: True)
+    monkeypatch.setattr("relaxc.build.cache.has_idle_priority", lambda: True)
     assert (get(overtaken) / "urgent").exists()
 
 
