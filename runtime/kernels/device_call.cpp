@@ -2,35 +2,18 @@
 
 #include <ATen/ATen.h>
 #include <c10/core/InferenceMode.h>
-#include <dlfcn.h>
 
 #include <algorithm>
 #include <cstring>
-#include <stdexcept>
 #include <type_traits>
 
+#include "kernels/streams.h"
 #include "relaxrt/cuda/abi.h"
 #include "relaxrt/fitted_bytes.h"
 #include "relaxrt/top_k_bytes.h"
 
 namespace relaxc {
 namespace {
-
-// Returns the handle of the current stream for the driver (a CUstream).
-//
-// Older versions of c10::Stream have no handle, and the headers of c10::cuda need a CUDA toolkit. So this uses a
-// function of torch's stable C interface. It is looked up at run time, since a CPU build of torch lacks its library.
-void* current_stream_handle(c10::Device device) {
-  using GetStream = int32_t (*)(int32_t device_index, void** stream);  // returns 0 for success
-  static const auto get_stream = [] {
-    void* library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
-    return library ? reinterpret_cast<GetStream>(dlsym(library, "aoti_torch_get_current_cuda_stream")) : nullptr;
-  }();
-  void* stream = nullptr;
-  if (!device.is_cuda() || get_stream == nullptr || get_stream(device.index(), &stream) != 0)
-    throw std::runtime_error("torch has no CUDA stream for the device " + device.str());
-  return stream;
-}
 
 constexpr int64_t blocks_per_multiprocessor = 16;  // thread blocks; any number gives the same result
 constexpr int64_t scratch_limit = 64 << 20;        // bytes for all thread blocks: SCRATCH_LIMIT of relaxc/plan/manifest.py
@@ -182,7 +165,7 @@ void DeviceKernel::run(const std::vector<relaxrt_segment>& segments, const std::
   if (segments.empty()) return;
   const c10::Device device = library_->device_;
   const auto inputs = static_cast<size_t>(call.number_of_inputs);
-  void* const stream = current_stream_handle(device);
+  void* const stream = current_stream(device).native_handle();
   ArgumentBuffer buffer(last_);
   const size_t segments_offset = buffer.reserve<relaxrt_cuda_segment>(segments.size());
   const size_t operands_offset = buffer.reserve<void*>(operands.size());

@@ -6,7 +6,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch.distributed as dist
 from folders import DDP_SCRIPTS
 from forked_python import forked_python
 from ports import free_port
@@ -60,7 +59,6 @@ def test_the_summary_names_a_rank_of_trainer_that_loads_slowly(tmp_path: Path, m
     assert re.search(r"rank 1 on \S+ computes for 2 s per step, and the other ranks for 1 s", output), output
 
 
-@pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="this torch can't clone a store")
 def test_a_thread_that_waits_in_the_scripts_store_holds_up_no_step() -> None:
     assert "trained" in torchrun(DDP_SCRIPTS / "waiting_thread.py")
 

@@ -12,14 +12,10 @@ from cases import pairs, short_or_full, some_of
 from fuzzing.stages import Fault, Refusal, verdict_of
 from random_scripts.comparison import Comparison
 from random_scripts.generator import NEW_OPTIMIZER, STEP, first_lines, random_script
-from random_scripts.interface import installed_names
 from random_scripts.script import COMPRESSED, EXACT, Script
 
 TRAIN = ("backward(model)", STEP)
 MANUAL = "model.set_manual_backward_finalization(True)"
-with_finalization = pytest.mark.skipif(
-    "FSDPModule.finalize_backward" not in installed_names(), reason="this version of torch has no finalize_backward()"
-)
 
 
 def script_of(*lines: str, setup: tuple[str, ...] = (), kind: str = "hsdp") -> Script:
@@ -133,7 +129,6 @@ def test_a_named_spec_refuses_what_automatic_mode_leaves_to_torch(comparison: Co
         comparison.compare(script)
 
 
-@with_finalization  # FSDP follows grad_dtype since the same version.
 def test_grad_dtype_stays_with_torch(comparison: Comparison) -> None:
     script = script_of(setup=("net.head.weight.grad_dtype = torch.float64",))
     (line,) = comparison.compare(replace(script, switches=(1,)))[0].log
@@ -176,7 +171,6 @@ def test_new_parameters_train_as_the_old_ones_would(comparison: Comparison, spec
     assert_same_bits(comparison, spec, assigned, script_of(load(False), NEW_OPTIMIZER, *4 * TRAIN))
 
 
-@with_finalization
 @with_each_spec
 def test_manual_finalization_changes_no_bit(comparison: Comparison, spec: str) -> None:
     sync = "model.set_requires_gradient_sync({})".format
@@ -206,7 +200,6 @@ FINALIZED = {
 }
 
 
-@with_finalization
 @pytest.mark.parametrize(("case", "switches"), pairs(FINALIZED, [((2,),), ((3, 4),), (None,)], each=3))
 def test_manual_finalization(comparison: Comparison, case: str, switches: tuple[int, ...] | None) -> None:
     """After an exception between a pass and `finalize_backward()`, a script calls `reset_iter_state()` and goes on."""
@@ -215,7 +208,6 @@ def test_manual_finalization(comparison: Comparison, case: str, switches: tuple[
     assert case != "each_step" or switches or found.exchanges == 7, "a step has one exchange"
 
 
-@with_finalization
 def test_a_hook_between_two_passes_of_manual_finalization_loses_no_mean(comparison: Comparison) -> None:
     passes = (
         "backward(model)",
