@@ -249,7 +249,7 @@ def test_openmp_is_used_with_gcc_only(version: str, flags: list[str]) -> None:
 
 
 def test_parallel_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
+    monkeypatch.setattr("os.process_cpu_count", lambda: 8)
     assert runtime_library.parallel_jobs(3) == 3
     assert runtime_library.parallel_jobs(20) == 8
     monkeypatch.setenv("MAX_JOBS", "1")

@@ -4,6 +4,7 @@ This module runs in its own process, since a faulty driver may crash, and since 
 """
 
 import importlib.metadata
+import os
 import platform
 import subprocess
 import sys
@@ -14,7 +15,6 @@ import msgspec
 from benchmarks.gpu.check.findings import Facts
 from benchmarks.gpu.check.parts import COLOR
 from relaxc import __version__
-from relaxc.base.resources import usable_cores
 
 
 def output_of(*command: str) -> str:
@@ -34,7 +34,7 @@ def examine() -> Facts:
     versions = {
         "relaxc": __version__,
         "commit": output_of("git", "describe", "--always", "--dirty"),
-        "cores": str(usable_cores()),
+        "cores": str(os.process_cpu_count()),
         "Python": platform.python_version(),
         "torch": str(torch.__version__),
         "CUDA of torch": torch.version.cuda,
