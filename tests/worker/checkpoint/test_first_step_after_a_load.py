@@ -37,6 +37,13 @@ def test_a_load_before_the_first_use_of_relaxc_is_logged(options: str, tmp_path:
     assert train_twice(options, tmp_path, monkeypatch)[1].count(ANEW) == 1
 
 
+@pytest.mark.slow
+def test_the_log_says_what_to_write_in_place_of_a_lazy_import(tmp_path: Path, monkeypatch) -> None:
+    _, resumed = train_twice("lazy_import", tmp_path, monkeypatch)
+    (line,) = (line for line in resumed.splitlines() if ANEW in line)
+    assert "write `from relaxc import DistributedDataParallel` without `lazy`" in line
+
+
 @pytest.mark.parametrize(("options", "spec"), [("early_import", ""), ("", "late_updates")], ids=["README", "run"])
 def test_a_load_before_wrapping_resumes(options: str, spec: str, tmp_path: Path, monkeypatch) -> None:
     _, resumed = train_twice(options, tmp_path, monkeypatch, spec)

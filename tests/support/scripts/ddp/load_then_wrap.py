@@ -1,6 +1,6 @@
 """Loads a checkpoint if there is one, wraps the model, trains and saves.
 
-The variable OPTIONS may have the words early_import, late_import, attach and safetensors.
+The variable OPTIONS may have the words early_import, lazy_import, late_import, attach and safetensors.
 """
 
 import os
@@ -14,6 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 OPTIONS, FILE, TENSORS = os.environ["OPTIONS"].split(), Path("checkpoint.pt"), "optimizer.safetensors"
 if "early_import" in OPTIONS:
     from relaxc import DistributedDataParallel
+if "lazy_import" in OPTIONS:
+    lazy from relaxc import DistributedDataParallel
 
 
 def flat(tree, path=()):
@@ -55,7 +57,8 @@ elif "late_import" in OPTIONS:
 
     model = relaxc.DistributedDataParallel(net, spec="late_updates")
 else:
-    model = DistributedDataParallel(net, **({"spec": "late_updates"} if "early_import" in OPTIONS else {}))
+    is_of_relaxc = "early_import" in OPTIONS or "lazy_import" in OPTIONS
+    model = DistributedDataParallel(net, **({"spec": "late_updates"} if is_of_relaxc else {}))
 for _ in range(5):
     model.forward(torch.randn(4, 8)).square().mean().backward()
     optimizer.step()
