@@ -121,6 +121,29 @@ def test_the_other_elements_train_as_with_ddp(pool: Pool, family: str) -> None:
     pool.run(compare_with_ddp, 2, SPECS[family], range(short_or_full(4, 12)))
 
 
+def with_scaler(rank: int, _workers: int, spec: str) -> list[float]:
+    """Return the loss scale after each step. One element of rank 1 is not finite in the steps 1, 3 and 5."""
+    module, scales = Weights(matrix=torch.zeros(ROWS, COLUMNS)), []
+    optimizer, scaler = torch.optim.SGD(module.parameters(), lr=0.1), torch.amp.GradScaler("cpu", init_scale=8)
+    relaxed = loops.plan(spec).attach(module, optimizer, scaler=scaler)
+    for value in (1, math.inf, 1, -math.inf, 1, math.nan, 1):
+        given = torch.randn(ROWS, COLUMNS)
+        given[3, 5] = value if rank == 1 else 1
+        scaler.scale(module({"matrix": given})).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        scales.append(scaler.get_scale())
+    relaxed.detach()
+    assert module.matrix.isfinite().all()
+    return scales
+
+
+@pytest.mark.parametrize("spec", ["two_bits", "four_bits"])
+def test_the_grad_scalers_of_all_ranks_see_the_overflow_of_one_element(pool: Pool, spec: str) -> None:
+    assert pool.run(with_scaler, 2, spec) == [[8, 4, 4, 2, 2, 1, 1]] * 2
+
+
 def with_spike(rank: int, _workers: int, scale: float) -> float:
     """Return the largest weight of a loop that skips a batch whose gradients are all large, and doesn't clip."""
     model = loops.mlp()
