@@ -14,6 +14,7 @@ from relaxc.compiler.analysis.encodings import large_block_warnings
 from relaxc.plan.guessed_roles import guess_warnings
 from relaxc.plan.manifest import decode
 from relaxc.plan.schedule.plan_schedule import unused_statements
+lazy from relaxc.model.trace.sample import parse_sample
 
 WITHOUT_SAMPLE = "without --sample, the buckets follow the order of registration until the run traces its first batch"
 
@@ -75,8 +76,6 @@ def _sample(option: str | None) -> Any:
     """The input in --sample, if it is given. Raises ModelError (RX042x)."""
     if option is None:
         return None
-    from relaxc.model.trace.sample import parse_sample
-
     return parse_sample(option)
 
 

@@ -29,6 +29,8 @@ from relaxc.build.runtime_library import import_torch, load_error
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
 from relaxc.tools.hosts.hosts import emulation_error
+lazy from relaxc.cli.network_report import examine_network
+lazy from relaxc.cli.reachability import examine_store
 
 TORCH_SECONDS = 120
 """The time limit for importing torch, which takes long when the disk has not cached it."""
@@ -43,13 +45,9 @@ def doctor(store: str | None = None, network: bool = False) -> int:
     """Print the table of findings, then the advice. `store` and `network` are the options that select another check."""
     if network:
         import_torch()  # Its error says how to install torch.
-        from relaxc.cli.network_report import examine_network
-
         examine_network()
         return 0
     if store is not None:
-        from relaxc.cli.reachability import examine_store
-
         findings = list(examine_store(store))
         _print(findings)
         return 1 if any(finding.level is Level.MISSING for finding in findings) else 0

@@ -10,7 +10,10 @@ lazy from torch import nn
 
 from relaxc.base.user_code import describe, import_object
 from relaxc.errors import BuildError, ModelError, UsageError
-lazy from relaxc.model.profile import Profile
+lazy from relaxc.model.buffers import bytes_of
+lazy from relaxc.model.parameters import read_parameters
+lazy from relaxc.model.profile import Profile, estimated_profile, with_shards
+lazy from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
 lazy from relaxc.plan.manifest import ModelTrace
 lazy from relaxc.plan.parameters import Parameter
 lazy from relaxc.predict.network import Network
@@ -31,17 +34,17 @@ def load_model(option: str) -> nn.Module:
     if not colon or not module_name or not name:
         raise UsageError(f"--model takes package.module:factory, but got {option!r}")
     try:
-        import torch
+        module_class = nn.Module  # This imports torch.
     except ImportError as error:
         raise BuildError("RX0502", "torch is not installed", "pip install torch, or compile without --model") from error
     try:
         found = import_object(option)
-        is_factory = callable(found) and not isinstance(found, torch.nn.Module)  # a model can be called, too
+        is_factory = callable(found) and not isinstance(found, module_class)  # a model can be called, too
         model = found() if is_factory else found
     except (Exception, SystemExit) as error:
         help = "check that it can be imported and called without arguments"
         raise ModelError("RX0420", f"{option} failed: {describe(error)}", help) from error
-    if not isinstance(model, torch.nn.Module):
+    if not isinstance(model, module_class):
         message = f"{option} gives an object of type {type(model).__name__}, not a torch.nn.Module"
         raise ModelError("RX0420", message, "return the model")
     return model
@@ -49,9 +52,6 @@ def load_model(option: str) -> nn.Module:
 
 def read_model(module: nn.Module, sample: str | None) -> tuple[Sequence[Parameter], ModelTrace]:
     """Return the parameters of a model, and its trace on `--sample`. Raises UsageError, ModelError (RX04)."""
-    from relaxc.model.parameters import read_parameters
-    from relaxc.model.trace.sample import parse_sample, trace_in_training_mode
-
     if sample is None:
         trace = ModelTrace(failure="there is no --sample")
     else:
@@ -73,10 +73,7 @@ def check_computation(computation: float | None) -> float:
 
 def profile_of(model: str, sample: str | None, seconds: float, shards: int) -> Profile:
     """Return the profile of `--model` if a step takes `seconds` on one GPU. Raises UsageError, ModelError (RX04)."""
-    module = load_model(model)  # reports a missing torch, which the next imports need
-    from relaxc.model.buffers import bytes_of
-    from relaxc.model.profile import estimated_profile, with_shards
-
+    module = load_model(model)  # reports a missing torch, which the next calls import
     parameters, trace = read_model(module, sample)
     profile = with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)
     return profile if shards > 1 else replace(profile, buffer_bytes=bytes_of(module.buffers()))

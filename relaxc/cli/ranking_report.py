@@ -13,6 +13,7 @@ from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, T
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
 from relaxc.predict.script_profile import remedy_for
+lazy from relaxc.model.buffers import broadcast_advice
 
 TEXT_WIDTH = 100
 LONG_START = 60.0
@@ -55,8 +56,6 @@ class RankingReport:
         if self.without_calls is not None:
             print(_paragraph(*self._describe_calls(self.without_calls)), end="\n\n")
         if self._has_large_buffers:
-            from relaxc.model.buffers import broadcast_advice  # imports torch, which takes seconds
-
             print(_paragraph(f"{broadcast_advice(self.buffer_size)}."), end="\n\n")
         print(_paragraph(*self._legend(), *self.notes))
 

@@ -6,6 +6,7 @@ import sys
 from relaxc.cli import reachability
 from relaxc.comm.open_files import STORE_CLIENTS, raise_soft_limit
 from relaxc.errors import UsageError
+lazy from relaxc.elastic.store import require_checkpoint, serve
 
 LOOPBACK = "127.0.0.1"
 ALL_ADDRESSES = ("0.0.0.0", "::")
@@ -18,8 +19,6 @@ def store(port: int, bind: str | None = None, resume: str | None = None) -> int:
 
     Raises UsageError if the port is taken, or the address is not one of this host.
     """
-    from relaxc.elastic.store import require_checkpoint, serve
-
     raise_soft_limit(STORE_CLIENTS)
     host = (bind or "").strip("[]") or LOOPBACK
     try:
