@@ -4,8 +4,9 @@ from typing import NamedTuple
 
 from relaxc.autotune.bottleneck import Bottleneck
 from relaxc.comm.replicas import Replicas
-from relaxc.predict.cost_model import LATENCIES, NOTABLE_FACTOR, LocalSteps
+from relaxc.predict.cost_model import LATENCIES, NOTABLE_FACTOR
 from relaxc.predict.efficiency import PERIODS, TUNABLE_SPEC, for_workers, with_period
+from relaxc.predict.local_steps import LocalSteps
 from relaxc.predict.network import BITS
 from relaxc.predict.simulator.periods import initial_scalars, periods
 from relaxc.worker.worker import Worker

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from relaxc.base.patches import patch
 from relaxc.model.training_objects import inner_optimizers, parameters_of
-from relaxc.predict.cost_model import is_matrix_optimizer
+from relaxc.predict.matrix_optimizers import is_matrix_optimizer
 from relaxc.worker.state.in_optimizer import note_loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()

@@ -2,27 +2,22 @@
 
 The model divides a plan's communication volume by the bandwidth, subtracts the time that overlaps with computation, and
 adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured step times of the trial
-decide. `relaxc predict` uses the same model (ranking.py).
+decide. `relaxc predict` uses the same model (ranking.py). local_steps.py adds the specs with a period.
 """
 
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.efficiency import PERIODS, Efficiency, for_workers, period_in, with_period
+from relaxc.predict.efficiency import Efficiency, for_workers
 from relaxc.predict.host_rates import GLOO_RATE, PCIE_RATE
 
 TOLERANCE = 0.03
 """Two times that differ by at most this fraction count as equal."""
 NOTABLE_FACTOR = 1.15
 """A run tries a plan only if it is predicted to be this many times as fast. A smaller ratio may be noise."""
-MUCH_FASTER = 1.25
-"""Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
-LINK_MARGIN = 1.2
-"""A safety factor on the predicted transfer time of local SGD. Link-bound steps take up to 20 % longer."""
 LAST_BYTES_FRACTION = 1 / 3
 """The smallest fraction of an exchange that can't overlap with the backward pass, since its gradients come last."""
 LATENCIES = 2
@@ -64,12 +59,6 @@ CANDIDATES = (
     Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
 )
 """The plans that the autotuner may pick, from the finest to the coarsest. They only quantize gradients."""
-
-MATRIX_OPTIMIZERS = ("Muon", "Dion", "Scion", "Orthogonal", "SOAP", "Shampoo", "Kron", "PSGD", "KFAC")
-"""Parts of the class names of optimizers that orthogonalize or precondition with matrices. Such an optimizer magnifies
-the weak directions of a gradient, which quantization noise fills. Only the name identifies one."""
-FOR_MATRIX_OPTIMIZERS = CANDIDATES[:1]
-"""The plans that the autotuner may pick if the script has such an optimizer."""
 
 LOCAL_STEPS = (
     Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.26, 1.4, 1.26, True),
@@ -138,34 +127,16 @@ class Workload:
         return 2 * (self.hosts - 1) / self.hosts * self.shards * sum(map(candidate.bytes_of, self.parameters))
 
     def estimate(self, candidate: Candidate | None) -> Estimate:
-        """Predict a step with `candidate`, or with torch's own exchange for None."""
+        """Predict a step with one of CANDIDATES, or with torch's own exchange for None."""
         sent = self.exchange_bytes(candidate)
         efficiency = efficiency_of(candidate, self.hosts).median
-        if candidate is not None and candidate.has_local_steps:  # Each worker then keeps its own buffers.
-            computing, transfer = self._local_times(candidate)
-            period = period_in(candidate.spec) or 1
-            steps = LocalSteps(computing, period * transfer, self.latency, self.parameters, self.hosts)
-            return Estimate(candidate, sent, steps.step(period), efficiency)
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         broadcast = 8 * self.buffer_bytes / self.rate
         waiting = broadcast + self._exposed(candidate, 8 * sent / self.rate) + LATENCIES * self.latency
         return Estimate(candidate, sent + self.buffer_bytes, self.computing + kernels + waiting, efficiency)
 
-    def local_steps(self, hiding: float = 1.0) -> tuple[Candidate, Candidate]:
-        """Return LOCAL_STEPS, with the best period for `late_signs`. `LocalSteps` describes `hiding`."""
-        first, tunable = LOCAL_STEPS
-        computing, transfer = self._local_times(tunable)
-        transfer *= LINK_MARGIN * PERIODS[0]
-        period = LocalSteps(computing, transfer, self.latency, self.parameters, self.hosts, hiding).best_period()
-        return first, tunable._replace(
-            spec=with_period(period),
-            matrix_bits=tunable.matrix_bits * PERIODS[0] / period,
-            embedding_bits=tunable.embedding_bits * PERIODS[0] / period,
-            vector_bits=tunable.vector_bits * PERIODS[0] / period,
-        )
-
-    def _local_times(self, candidate: Candidate) -> tuple[float, float]:
+    def local_times(self, candidate: Candidate) -> tuple[float, float]:
         """Return the seconds for which a local step computes, and the seconds for which it occupies the link.
 
         The compute time includes the traffic within a host. No trial checks this estimate, so it assumes PCIe.
@@ -217,19 +188,6 @@ def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> fl
     return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
 
 
-def is_matrix_optimizer(optimizer: type) -> bool:
-    """Whether the name of an optimizer's class, or of one of its bases, contains one of MATRIX_OPTIMIZERS."""
-    return any(name.lower() in base.__name__.lower() for base in optimizer.__mro__ for name in MATRIX_OPTIMIZERS)
-
-
-def why_no_fewer_bits(optimizer: str) -> str:
-    """Return the sentence with which the log and `relaxc predict` explain FOR_MATRIX_OPTIMIZERS."""
-    return (
-        f"automatic mode goes no lower than {FOR_MATRIX_OPTIMIZERS[-1].spec}, since the script has the optimizer "
-        f"{optimizer}. Optimizers that orthogonalize or precondition with matrices may need more steps with fewer bits"
-    )
-
-
 def efficiency_of(candidate: Candidate | None, workers: int) -> Efficiency:
     """Return a candidate's efficiency with this number of workers. torch's own exchange has 1."""
     found = candidate and for_workers(candidate.spec, workers, depends_on_workers=candidate.has_local_steps)
@@ -263,47 +221,3 @@ def plan_to_try(workload: Workload, candidates: Iterable[Candidate], time_to_los
 def are_buffers_notable(sent: float, buffer_bytes: float) -> bool:
     """Whether DDP's buffers are a notable part of the `sent` bytes, which include them."""
     return sent > NOTABLE_FACTOR * (sent - buffer_bytes)
-
-
-class _Period(NamedTuple):
-    period: int
-    time_to_loss: float
-
-
-class LocalSteps(NamedTuple):
-    """A model and a link for a spec whose parameters take turns, and apply each mean one step after its turn."""
-
-    computing: float
-    """The seconds of a step without its waits."""
-    transfer: float
-    """The seconds for which the exchanges of a whole period occupy the link."""
-    latency: float
-    parameters: Sequence[Parameter]
-    workers: int
-    hiding: float = 1.0
-    """The fraction of a step that hides an exchange. A collective of the script waits until the exchange has ended."""
-
-    def turns(self, period: int) -> int:
-        """Return the steps of a period that start an exchange. A vector is too small to get a step of its own."""
-        return max(min(period, sum(len(each.full_shape) > 1 for each in self.parameters)), 1)
-
-    def step(self, period: int) -> float:
-        """Return the mean seconds of a step. Only the steps with a turn can wait."""
-        turns = self.turns(period)
-        wait = max(self.transfer / turns + LATENCIES * self.latency - self.hiding * self.computing, 0)
-        return self.computing + wait * turns / period
-
-    def time_to_loss(self, period: int) -> float:
-        """Return the step time of TUNABLE_SPEC divided by its efficiency, or infinity if that is unknown."""
-        efficiency = for_workers(with_period(period), self.workers, depends_on_workers=True)
-        return self.step(period) / efficiency.median if efficiency else math.inf
-
-    def best_period(self) -> int:
-        """Return the period with which TUNABLE_SPEC reaches a loss soonest."""
-        return best(_Period(each, self.time_to_loss(each)) for each in range(PERIODS[0], PERIODS[-1] + 1)).period
-
-
-def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:
-    """Return the best spec with local steps, if its time to a loss is much shorter than `time_to_loss`."""
-    local = best(map(workload.estimate, workload.local_steps()))
-    return local if MUCH_FASTER * local.time_to_loss <= time_to_loss else None

@@ -12,7 +12,7 @@ from pool import Pool
 from simulated_link import TORCH, simulated_link
 
 import relaxc
-from relaxc.predict.cost_model import MATRIX_OPTIMIZERS
+from relaxc.predict.matrix_optimizers import MATRIX_OPTIMIZERS, is_matrix_optimizer
 
 ALL_PLANS = ("four_bits", "three_bits", "two_bits")
 
@@ -46,8 +46,16 @@ def test_a_matrix_optimizer_keeps_four_bits_on_the_slowest_link(pool: Pool, name
     assert pool.run(autotune, 2, names, is_sharded) == [([TORCH, "four_bits"], 1)] * 2
 
 
-def test_another_optimizer_gets_two_bits(pool: Pool) -> None:
-    assert pool.run(autotune, 2, "Lion", False) == [([TORCH, "two_bits"], 0)] * 2
+@pytest.mark.parametrize("name", ["Lion", "DPSGD", "ClipSGD"])
+def test_another_optimizer_gets_two_bits(pool: Pool, name: str) -> None:
+    assert pool.run(autotune, 2, name, False) == [([TORCH, "two_bits"], 0)] * 2
+
+
+def test_only_whole_words_of_a_name_count() -> None:
+    with_matrices = "NorMuon Dion2 FSDPMuon muon_8bit MUON ForeachSOAP PSGDKron KFac EKFAC OrthogonalizedOptimizer"
+    others = "DPSGD DpSGD ClipSGD GossipSGD Accordion Kronos"
+    names = f"{with_matrices} {others}".split()
+    assert [name for name in names if is_matrix_optimizer(type(name, (), {}))] == with_matrices.split()
 
 
 def with_later_muon(rank: int, workers: int) -> list[str]:

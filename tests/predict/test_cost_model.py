@@ -20,8 +20,8 @@ from relaxc.predict.cost_model import (
     Workload,
     added_kernel_seconds,
     best,
-    much_faster_local_steps,
 )
+from relaxc.predict.local_steps import much_faster_local_steps
 from relaxc.predict.ranking import manifest_of
 from relaxc.predict.traffic import gpt2_parameters
 

@@ -10,8 +10,8 @@ from sample_plans import profile_of
 
 from relaxc.cli.main import status
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.cost_model import LocalSteps
 from relaxc.predict.efficiency import PERIODS, for_workers, shipped, with_period
+from relaxc.predict.local_steps import LocalSteps
 
 
 def efficiency(period: int, workers: int = 4) -> float | None:
