@@ -37,21 +37,13 @@ def fingerprint(spec: str) -> str:
     return hashlib.sha256("".join(identity(each, workers=4) for each in specs).encode()).hexdigest()[:12]
 
 
-def split_settings(name: str) -> tuple[str, dict[str, str]]:
-    """Split a name such as `late_signs --set period=8` into the spec and its settings."""
-    spec, *settings = name.split(" --set ")
-    return spec, dict(setting.split("=", 1) for setting in settings)
-
-
 def compiled(name: str) -> relaxc.Plan:
-    spec, settings = split_settings(name)
-    return relaxc.compile(spec, settings=settings)
+    return relaxc.compile(name)
 
 
 @cache
 def program_of(name: str) -> Program:
-    spec, settings = split_settings(name)
-    return pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(spec), settings)).program
+    return pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(name), {})).program
 
 
 @cache

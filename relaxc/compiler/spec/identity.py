@@ -1,6 +1,7 @@
 """Describes which spec a plan comes from. Checkpoints hold these descriptions, so their form must never change."""
 
 import re
+from functools import partial
 from hashlib import sha256
 
 import msgspec
@@ -9,7 +10,7 @@ from relaxc.base import resources
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.plan.manifest import Manifest
+from relaxc.plan.manifest import LibrarySpec, Manifest
 
 
 def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
@@ -18,12 +19,25 @@ def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
     One match is enough. The name still matches after a release retunes the spec, the text after a change of the
     compiler, and the hash after an equivalent rewrite.
     """
-    own, folder = words(spec.source.text), resources.folder("specs")
-    names = [name for name in library.specs() if words(Source.read(folder / f"{name}.relax").text) == own]
+    own = words(spec.source.text)
+    names = [name for name, text in _library_texts().items() if text == own]
     settings = [words(f"{name}={value}") for name, value in sorted(spec.settings.items())]
     graphs = [sha256(graph).hexdigest() for graph in dict.fromkeys(graphs_in(msgspec.json.encode(manifest)))]
     text = words(spec.text)
     return *(" ".join([name, *settings]) for name in names), " ".join([text, *graphs]), manifest.hash
+
+
+def library_spec(spec: Spec) -> LibrarySpec | None:
+    """Return the spec of the library that differs from `spec` at most in the numbers of its params."""
+    without_numbers = partial(re.sub, r"(\bparam \w+ =) \d[\d.]*", r"\1")
+    own = without_numbers(words(spec.text))
+    params = {name: float(value) for name, value in spec.params if isinstance(value, int | float)}
+    names = (name for name, text in _library_texts().items() if without_numbers(text) == own)
+    return next((LibrarySpec(name, params) for name in names), None)
+
+
+def _library_texts() -> dict[str, str]:
+    return {name: words(Source.read(resources.folder("specs") / f"{name}.relax").text) for name in library.specs()}
 
 
 def words(text: str) -> str:
