@@ -19,7 +19,7 @@ import msgspec
 
 from relaxc.comm.failure_detector import Lost, Process
 from relaxc.errors import ExchangeError
-from relaxc.worker.setup.signature import Signature, difference
+from relaxc.worker.setup.signature import Signature, differences
 from relaxc.worker.state.state import Progress
 
 LEFT = "it has left the run"
@@ -117,11 +117,7 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
         of_run = msgspec.json.decode(other_signature, type=dict[str, str | list[str]])
     except msgspec.DecodeError, ValueError:  # the store has lost them
         of_run = dict(signature)
-    details = (
-        f"{what}: the run has {items[0]}, the worker {items[1]}"
-        for what in {**signature, **of_run}
-        if (items := difference(of_run.get(what, []), signature.get(what, [])))
-    )
+    details = (f"{what}: the run has {a}, the worker {b}" for what, a, b in differences(of_run, signature))
     return ExchangeError(
         "RX0601",
         f"this worker differs in {next(details, 'its plan, model, optimizers or versions')}",

@@ -22,6 +22,10 @@ def make_model() -> Any:
 
 
 def other_spec(model: Any) -> Any:
+    return model, "relax updates", {}
+
+
+def other_setting(model: Any) -> Any:
     return model, "relax gradients { compress = quadratic }", {}
 
 
@@ -102,6 +106,7 @@ def smaller_pieces(model: Any) -> Any:
 
 DIFFERENCES = {
     "other_spec": ["differ in plan: rank 0 has <text> (", ", rank 2 has <text> ("],
+    "other_setting": ["differ in the spec's settings: rank 0 has ", ", rank 2 has `compress = quadratic`"],
     "extra_parameter": ["differ in parameter: rank 0 has none, rank 2 has 3.weight f32[1, 4]"],
     "other_shape": ["differ in parameter: rank 0 has 2.weight f32[4, 4]", "rank 2 has 2.weight f32[5, 4]"],
     "other_dtype": ["differ in parameter: rank 0 has 2.weight f32[4, 4]", "rank 2 has 2.weight f64[4, 4]"],

@@ -80,4 +80,5 @@ def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
     assert "--set period" not in run("--spec late_signs", "10", "2", link="100Mbps")
     assert "the plan resumes" in run("--spec late_signs --set period=4", "10", "2", "resume", link="100Mbps")
     log = run("--spec late_signs --set period=16", "10", "2", "resume", link="100Mbps")
-    assert "20: the plan starts anew from the weights in the model, since the state belongs to another spec" in log
+    assert "20: the plan starts anew from the weights in the model, since the spec's settings differ" in log
+    assert "the state has `period = 4`, and this run has `period = 16`" in log

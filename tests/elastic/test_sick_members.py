@@ -27,7 +27,8 @@ def test_joiners_that_differ_end_alone_and_never_stop_the_run(run: Run) -> None:
     healthy = [run.start(), run.start()]
     run.until_members(*healthy)
     jobs = {text: {"differs": respect} for respect, text in DIFFERENCES.items()}
-    jobs["RX0601: this worker differs in plan"] = {"spec": "late"}
+    jobs["RX0601: this worker differs in plan"] = {"spec": "updates"}
+    jobs["differs in the spec's settings: the run has the default `"] = {"spec": "late"}
     jobs["RX0653: min_workers is 3 here and 2 in the run"] = {"min_workers": 3}
     for text, job in jobs.items():
         joiner = run.start(may_end=True, patches=SAYS_GOODBYE, **job)

@@ -94,9 +94,7 @@ def test_asynchronous_workers_save_alone_and_resume(pool: Pool, tmp_path: Path) 
 def test_the_checkpoint_of_another_spec_starts_the_plan_anew(pool: Pool, tmp_path: Path) -> None:
     pool.run(life, 2, "compressed", tmp_path)
     (first, weights, log), (_, others, _) = pool.run(life, 2, "exact", tmp_path)
-    assert (
-        first == SAVED and "starts anew from the weights in the model, since the state belongs to another spec" in log
-    )
+    assert first == SAVED and "starts anew from the weights in the model, since the spec's settings differ" in log
     loops.same(weights, others)
 
 

@@ -136,7 +136,7 @@ def refusals(rank: int, workers: int) -> None:
     cases = {
         "not the state of a plan": {"model": 1},
         "belongs to another spec: it has no residual/": {k: v for k, v in exact.items() if k != "spec"},
-        "belongs to another spec, `relax gradients { delay = 2": late,
+        "settings differ: the state has `delay = 2`": late,
         "another model: it has 0.bias[17] where this model has 0.bias[16]": wide,
         "a format that this version of relaxc doesn't know": {**good, "format": 4},
         "another rank's keys": {k.replace(f"rank{rank}", "rank7"): v for k, v in good.items()},
@@ -149,7 +149,7 @@ def refusals(rank: int, workers: int) -> None:
     loops.same(*([s[k] for k in before if isinstance(s[k], torch.Tensor)] for s in (before, after)))
     relaxed.detach()
     bare = loops.attach(loops.EXACT, model)
-    assert "another spec" in loops.refused("RX0606", lambda: bare.load_state_dict(good))
+    assert "settings differ" in loops.refused("RX0606", lambda: bare.load_state_dict(good))
     bare.detach()
 
 
