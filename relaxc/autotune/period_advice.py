@@ -8,7 +8,6 @@ from relaxc.predict.cost_model import LATENCIES, NOTABLE_FACTOR
 from relaxc.predict.efficiency import PERIODS, TUNABLE_SPEC, for_workers, with_period
 from relaxc.predict.local_steps import LocalSteps
 from relaxc.predict.network import BITS
-from relaxc.predict.simulator.periods import initial_scalars, periods
 from relaxc.worker.worker import Worker
 
 MICROSECONDS = 1e6
@@ -22,14 +21,16 @@ class PeriodAdvice(NamedTuple):
 
     @staticmethod
     def of(worker: Worker, replicas: Replicas) -> PeriodAdvice | None:
-        """Describe the run of a worker, or return None if it has another spec. Collective."""
-        body, workers = worker.scheduled.manifest.bodies[-1], worker.scheduled.schedule.workers
-        if body.program is None or body.statement.split()[:3] != ["relax", "with", TUNABLE_SPEC]:
+        """Describe the run of a worker, or return None unless its efficiencies were measured. Collective."""
+        manifest, workers = worker.scheduled.manifest, worker.scheduled.schedule.workers
+        # Only the programs are sure to be equal on all ranks, so they decide whether the ranks gather.
+        if not any(control.how == "staggered" for program in manifest.programs for control in program.control):
             return None
-        period = min(periods(body.program, initial_scalars(body.program, workers)), default=1)
         # Each rank has measured its latency to the store, which usually runs on the host of rank 0.
         (latencies,) = replicas.gather([round(MICROSECONDS * worker.connection.groups.latency)])
-        parameters = worker.checked.parameters.parameters
+        if (spec := manifest.library_spec) is None or spec.name != TUNABLE_SPEC:
+            return None
+        period, parameters = int(spec.params["period"]), worker.checked.parameters.parameters
         return PeriodAdvice(period, LocalSteps(0.0, 0.0, max(latencies) / MICROSECONDS, parameters, workers))
 
     def line(self, step: float, step_bytes: float, bottleneck: Bottleneck) -> str:

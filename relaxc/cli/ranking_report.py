@@ -9,6 +9,8 @@ from rich.table import Table
 from relaxc.autotune.policy import samples_needed
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
+from relaxc.compiler.analysis.typecheck import CheckedProgram
+from relaxc.plan.manifest import Manifest
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE, are_buffers_notable
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
@@ -19,6 +21,16 @@ TEXT_WIDTH = 100
 LONG_START = 60.0
 """If the first steps of automatic mode take more seconds, the report says how to skip them."""
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
+
+
+@dataclass(frozen=True)
+class OwnSpec:
+    """The spec of `--spec`, its name in the table, and its arguments in a command."""
+
+    program: CheckedProgram
+    manifest: Manifest
+    title: str
+    arguments: str
 
 
 @dataclass(frozen=True)
@@ -43,6 +55,7 @@ class RankingReport:
     calls: Sequence[str] = ()
     """The names of the script's own blocking collectives in a step."""
     without_calls: Ranking | None = None
+    own: OwnSpec | None = None
 
     def print(self) -> None:
         default, named = self.ranking.autotuned, self._suggested
@@ -53,6 +66,9 @@ class RankingReport:
             self._print_start()
         if named is not None:
             print(_paragraph(self._offer(named)), f"    {self._command(named)} -- COMMAND", sep="\n\n", end="\n\n")
+        if self.own is not None and self.ranking.own is not None:
+            command = " ".join(["relaxc run", *self.run_options, "--spec", self.own.arguments, "-- COMMAND"])
+            print(_paragraph(*self._compare(self.ranking.own, self.own)), f"    {command}", sep="\n\n", end="\n\n")
         if self.without_calls is not None:
             print(_paragraph(*self._describe_calls(self.without_calls)), end="\n\n")
         if self._has_large_buffers:
@@ -151,6 +167,23 @@ class RankingReport:
             f"{self._name(default)}{over_one_host}. {_risks(named.spec)}"
         )
 
+    def _compare(self, own: Prediction, spec: OwnSpec) -> Iterator[str]:
+        """Yield the sentences that compare the user's spec with the fastest plan that the report recommends."""
+        other = self._suggested or self.ranking.autotuned
+        name, other_name, needed = self._name(own), self._name(other), own.step / other.time_to_loss
+        if name == other_name:
+            yield f"Your spec is the recommended plan, {name}."
+        elif own.efficiency is not None:
+            speed_up = other.time_to_loss / own.time_to_loss
+            yield f"{name} would reach the loss {speed_up:.2f} times as fast as {other_name}."
+        elif needed >= 1:
+            yield f"{name} would reach the loss later than {other_name}, even with an efficiency of 1."
+        else:
+            yield f"{name} would reach the loss sooner than {other_name} only if its efficiency is above {needed:.2f}."
+            yield "`relaxc simulate SPEC --against allreduce` compares its losses with those of DDP."
+        if not self.suits_named_spec or not (spec.manifest.only_compresses_gradients or self.suits_local_steps):
+            yield 'This script may be unable to train with it: see the guide "Train with a named spec".'
+
     def _legend(self) -> Iterator[str]:
         yield f"The time to a loss is the step time divided by the median efficiency, relative to {self._baseline}."
         yield "The statistical efficiency is DDP's number of steps to a loss divided by the plan's number."
@@ -165,10 +198,13 @@ class RankingReport:
         ranking = self.ranking
         hook = None if self.is_sharded else ranking.fp16_hook
         specs = (*(each.spec for each in CANDIDATES if each.spec in ranking.plans), *self._eligible_specs)
-        rows = (ranking.ddp, hook, *(ranking.plans[spec] for spec in specs), ranking.alone)
-        return [plan for plan in rows if plan is not None and plan.efficiency is not None]
+        plans = (ranking.ddp, hook, *(ranking.plans[spec] for spec in specs), ranking.alone)
+        rows = [plan for plan in plans if plan is not None and plan.efficiency is not None]
+        return rows if ranking.own is None or self._name(ranking.own) in map(self._name, rows) else [*rows, ranking.own]
 
     def _name(self, plan: Prediction) -> str:
+        if self.own is not None and plan is self.ranking.own:
+            return self.own.title
         return {DDP: self._baseline, FP16_HOOK: "DDP, fp16 hook", ALONE: "one host alone"}.get(plan.spec, plan.spec)
 
     def _table(self) -> Table:
@@ -179,9 +215,9 @@ class RankingReport:
             table.add_row(
                 "->" if plan is self.ranking.autotuned else "",
                 self._name(plan),
-                f"{self.ranking.time_ratio(plan):.3f}",
+                f"{self.ranking.time_ratio(plan):.3f}" if plan.efficiency else "unknown",
                 format_seconds(plan.step),
-                f"~{plan.efficiency}" if plan.is_extrapolated else str(plan.efficiency),
+                f"~{plan.efficiency}" if plan.is_extrapolated else str(plan.efficiency or "not measured"),
                 f"{100 * plan.fraction:.3g} %",
                 format_bytes(plan.memory),
             )

@@ -6,7 +6,6 @@ number of steps in which the plan reaches it. If DDP needs 80 steps and the plan
 The table has a row for each spec, task and number of workers. An `Efficiency` summarizes the rows of several tasks.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import cache
@@ -18,6 +17,7 @@ import msgspec
 import numpy as np
 
 from relaxc.base.resources import MissingResource, folder
+from relaxc.base.tuned_specs import split_settings, with_settings
 
 FILE = "efficiency.json"
 DDP = "allreduce"
@@ -98,12 +98,13 @@ def shipped() -> tuple[Measurement, ...]:
 
 def with_period(period: int) -> str:
     """Return the arguments of `--spec` for a period, such as `late_signs --set period=8`."""
-    return TUNABLE_SPEC if period == PERIODS[0] else f"{TUNABLE_SPEC} --set period={period}"
+    return TUNABLE_SPEC if period == PERIODS[0] else with_settings(TUNABLE_SPEC, {"period": str(period)})
 
 
 def period_in(name: str) -> int | None:
     """Return the period that a result of `with_period` sets, or None if the name sets none."""
-    return int(found[1]) if (found := re.fullmatch(rf"{TUNABLE_SPEC} --set period=(\d+)", name)) else None
+    spec, settings = split_settings(name)
+    return int(settings["period"]) if (spec, *settings) == (TUNABLE_SPEC, "period") else None
 
 
 def all_measured(name: str) -> list[Efficiency]:

@@ -3,12 +3,13 @@
 from functools import cache
 
 from relaxc.base.resources import folder
+from relaxc.base.tuned_specs import split_settings
 from relaxc.compiler.check.check import check
 from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
 from relaxc.predict import efficiency
-from relaxc.predict.efficiency import ALONE, TUNABLE_SPEC, period_in, with_period
+from relaxc.predict.efficiency import ALONE, period_in, with_period
 
 
 def name_of(spec: Spec) -> str:
@@ -22,9 +23,8 @@ def name_of(spec: Spec) -> str:
 
 def source_of(name: str) -> tuple[Source, dict[str, str]]:
     """Return the text and the settings of a spec that the table names."""
-    if period := period_in(name):
-        return source_of(TUNABLE_SPEC)[0], {"period": str(period)}
-    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax"), {}
+    spec, settings = split_settings(name)
+    return Source(spec, spec) if " " in spec else Source.read(folder("specs") / f"{spec}.relax"), settings
 
 
 @cache

@@ -15,6 +15,7 @@ from waiting import repeat_until_all
 
 import relaxc
 from relaxc.autotune import observer, summary, timer
+from relaxc.compiler import pipeline
 from relaxc.integrations.ddp.wrapper import model_of
 
 TRANSFER = 0.5
@@ -28,7 +29,7 @@ def share_flag() -> None:
     broadcast(torch.ones(1), 0)
 
 
-def with_collective(rank: int, _workers: int, call: str, computing: float) -> list[str]:
+def with_collective(rank: int, _workers: int, call: str, computing: float, spec: str = "late_signs") -> list[str]:
     """Each exchange takes TRANSFER. The source of a broadcast waits for it in the plan, and not in the call."""
     now, waited, sending, is_blocked = [0.0], [0.0], [0.0], [False]
     is_source = call == "share_flag" and rank == 0
@@ -54,7 +55,7 @@ def with_collective(rank: int, _workers: int, call: str, computing: float) -> li
         patch.object(timer, "_engine_seconds", lambda _: (waited[0], sending[0])),
         patch.object(dist.distributed_c10d, "_rank_not_in_group", wait_in_call),
     ):
-        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan("late_signs"), advise=False)
+        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec), advise=False)
         optimizer = loops.sgd(model, lr=0.001)
         for _ in range(40):
             step()
@@ -77,6 +78,16 @@ def test_the_summary_names_the_collective_its_cost_the_remedy_and_a_period(pool:
 
 def test_a_period_that_only_the_collective_needs_is_advised_as_such(pool: Pool) -> None:
     assert "if the script keeps this call, `--set period=" in pool.run(with_collective, 2, "log_loss", 0.5)[0][-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "is_advised"), [({"period": "5"}, True), ({"compress": "8bit"}, False), ({"boost": "1"}, False)]
+)
+def test_a_period_is_advised_only_for_the_measured_spec(pool: Pool, settings: dict[str, str], is_advised: bool) -> None:
+    """The text is what a host compiles if it lacks the plan of `relaxc run`."""
+    text = pipeline.to_spec(pipeline.read_spec("late_signs"), settings).text
+    assert ("`--set period=" in pool.run(with_collective, 2, "log_loss", 0.25, text)[0][-1]) == is_advised
 
 
 def with_compiled_collectives(rank: int, workers: int) -> None:

@@ -30,6 +30,7 @@ USES_OF_A_SPEC = [
     ["prebuild", "SPEC"],
     ["explain", "SPEC"],
     ["explain", "SPEC", *MODEL, "--network", "1Gbps"],
+    ["predict", "--spec", "SPEC", *MODEL, "--network", "1Gbps"],
     ["simulate", "SPEC", *SIMULATION],
     ["simulate", "allreduce", "--against", "SPEC", *SIMULATION],
 ]
@@ -117,6 +118,20 @@ def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:
     use_everywhere(spec)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["./plan", "delay=1"])
+def test_a_spec_with_settings_works_everywhere(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["compile", "delay=1", "-o", "plan"]) == 0
+    tuned = f"{spec} --set delay=2"
+    for use in USES_OF_A_SPEC:
+        assert status([tuned if word == "SPEC" else word for word in use]) == 0, use
+    assert "delay = 2" in Path("copy.relax").read_text()
+    assert status(["run", "--spec", tuned, "--", "sh", "-c", f'grep -q "delay = 2" "${SPEC}/spec.relax"']) == 0
+    plans = relaxc.compile(tuned), plan_of(tuned, None), plan_of(tuned, {"delay": 3})
+    assert [plan.manifest.longest_delay for plan in plans] == [2, 2, 3]
+    assert re.search(r"^- \S+ --set delay=2", capsys.readouterr().out, re.MULTILINE), "the curve of `simulate`"
+
+
 def test_only_load_and_the_wrapper_and_run_use_the_binaries_of_a_folder() -> None:
     assert status(["compile", "param n = 1\nrelax gradients { delay = n }", "-o", "plan"]) == 0
     folder = Path("plan").resolve()
@@ -142,6 +157,9 @@ def test_a_plan_in_the_working_directory_does_not_hide_the_library() -> None:
         ("run --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
         ("hosts --network 200Mbps, 25ms -- true", "needs quotes: --network '200Mbps, 25ms'"),
         ("predict --network 1Gbps, 200us --hosts 2 -- true", "needs quotes: --network '1Gbps, 200us'"),
+        ("predict --spec bf16 --network 1Gbps, 200us -- true", "needs quotes: --network '1Gbps, 200us'"),
+        ("predict --spec bf16 --network 1Gbps, per_host=2 -- true", "needs quotes: --network '1Gbps, per_host=2'"),
+        ("predict --network 1Gbps --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
         ("run --spec bf16 --hosts 2 -- true", "unrecognized arguments: --hosts"),
     ],
 )

@@ -159,6 +159,51 @@ def test_the_commands_have_the_options_of_the_prediction(
     assert out.startswith("2 hosts would") and commands_of(out)[0] == f"relaxc run {run_options} -- COMMAND"
 
 
+@pytest.mark.slow
+def test_a_tuned_spec_is_ranked_with_its_measured_efficiency(predict: Predict, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(efficiency, "shipped", SHIPPED)
+    out = predict("--network", "5Mbps", "--spec", "late_signs", "--set", "period=16")
+    assert out == predict("--network", "5Mbps", "--spec", "late_signs --set period=16")
+    usual, tuned = (rows_of(out)[name] for name in ("late_signs", "late_signs --set period=16"))
+    assert float(tuned[3].split()[0]) == pytest.approx(float(usual[3].split()[0]) / 4, rel=0.02)
+    assert float(tuned[2].split()[0]) < float(usual[2].split()[0])
+    assert re.search(r"late_signs --set period=16 would reach the loss 0\.\d\d times as fast as late_", prose(out))
+    assert commands_of(out)[-1] == "relaxc run --spec late_signs --set period=16 -- COMMAND"
+
+
+def test_a_spec_that_was_not_measured_gets_the_efficiency_that_it_needs(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def output(*options: str, **facts: object) -> str:
+        script = ScriptProfile(profile=PROFILE, is_wrapped=True, **facts)
+        monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
+        assert main.status(["predict", "--network", "1Mbps, 20ms", "--hosts=4", "--spec", *options, "--", "true"]) == 0
+        return capsys.readouterr().out.strip()
+
+    options, name = ("late_signs", "--set", "compress=2bit"), "late_signs --set compress=2bit"
+    out = output(*options)
+    ratio, step, measured, *_ = rows_of(out)[name]
+    assert (ratio, measured) == ("unknown", "not measured")
+    assert "sooner than two_bits only if its efficiency is above 0." in prose(out) and "may be unable" in prose(out)
+    out = output(*options, calls=["barrier at train.py:1"], suits_local_steps=True)
+    assert float(rows_of(out)[name][1].split()[0]) > float(step.split()[0]) and "may be unable" not in prose(out)
+    out = output("compress=8bit, delay=0", "--set", "compress=topk(50%)")
+    assert "later than two_bits, even with an efficiency of 1" in prose(out)
+    assert commands_of(out)[-1] == "relaxc run --spec 'compress=8bit, delay=0' --set 'compress=topk(50%)' -- COMMAND"
+
+
+@pytest.mark.parametrize("spec", ["two_bits", "local_sgd", "diloco", "choco", "adpsgd", "low_rank", "delay=1"])
+def test_a_spec_of_each_family_gets_one_row(predict: Predict, spec: str) -> None:
+    out = predict("--network", "5Mbps, per_host=2", "--spec", spec, workers=8)
+    assert len(re.findall(rf"^(?:->)? +{spec}  ", out, re.MULTILINE)) == 1
+
+
+def test_a_wrong_spec_is_refused_before_the_script_starts(capsys: pytest.CaptureFixture[str]) -> None:
+    for options, error in ((["--spec", "bf16", "--set", "a=1"], "RX0109"), (["--set", "a=1"], "needs --spec")):
+        assert main.status(["predict", "--network", "5Mbps", "--hosts=2", *options, "--", "false"]) != 0
+        assert error in (said := capsys.readouterr().err) and "measuring" not in said
+
+
 def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
     out = predict("--network", "5Mbps, per_host=4")
     assert re.match(r"With `relaxc run`, one host reaches a given loss \S+ times as fast as with DDP", out)

@@ -1,6 +1,7 @@
 """`--set` tunes any spec: its param of this name, or else the clause in each statement that accepts it."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from relaxc.cli.main import status
 from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import SpecError
+from relaxc.errors import RelaxError
 
 RING = "compress=8bit, topology=ring, delay=2"
 TWO = "relax with local_sgd for bias {{ {} }}\nrelax with streaming_diloco {{ {} }}"
@@ -119,6 +121,61 @@ def test_a_wrong_name_gets_one_error(spec: str, setting: str, text: str, capsys:
     assert status(["check", spec, "--set", setting]) == 1
     said = capsys.readouterr().err
     assert said.count("error[") == 1 and text in said
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "relax gradients --set compress=minmax(4, block = 64) --set delay=2",
+        "relax gradients  --set='compress=minmax(4, block=64)'  --set 'delay = 2' ",
+        """'relax gradients' --set "compress=minmax(4, block=64)" --set delay='2'""",
+        "# Try --set delay=3.\nrelax gradients --set compress=8bit --set compress=minmax(4,block=64) --set delay=2",
+        "compress=minmax(4, block=64), delay=2  # or --set delay=3",
+    ],
+)
+def test_the_settings_in_a_name_may_have_the_quotes_of_a_shell(name: str) -> None:
+    assert hash_of(name) == hash_of("relax gradients { compress = minmax(4, block = 64), delay = 2 }")
+
+
+ONE, BOTH = "--set period=8", "--set period=8 --set late=2"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "form"),
+    [
+        ("run --spec late_signs period=8 -- true", f"write {ONE}."),
+        ("run --spec late_signs period=8 true", f"write {ONE}."),
+        ("run --spec late_signs period=8 late=2 --offload -- true", f"write {BOTH}."),
+        ("run --spec late_signs --set period=8 late=2 -- true", f"write {BOTH}."),
+        ("run --spec late_signs --set period=8, late=2 -- true", f"write {BOTH}."),
+        ("run --spec 'late_signs period=8' -- true", f"write late_signs {ONE}\n"),
+        ("predict --network 1Gbps --hosts 2 --spec late_signs period=8 -- true", f"write {ONE}."),
+        ("explain late_signs period=8", f"write {ONE}\n"),
+        ("compile late_signs period=8,late=2", f"write {BOTH}\n"),
+        ("check late_signs period=8", f"write 'late_signs {ONE}'"),
+        ("prebuild late_signs period=8", f"write 'late_signs {ONE}'"),
+        ("check late_signs --set period=8,late=2", f"write {BOTH}\n"),
+        ("check late_signs --set 'period=8; late = 2'", f"write {BOTH}\n"),
+        ("check late_signs --set 'compress=minmax(4,block=8),late=2'", "--set 'compress=minmax(4,block=8)' --set late=2"),
+        ("check 'late_signs --set period=8 late=2'", f"write {BOTH}\n"),
+        ("check 'late_signs --set period 8'", "like --set period=16"),
+        ("check 'late_signs(period=8, late=2)'", f"write late_signs {BOTH}\n"),
+        ("check 'late_signs { period = 8 }'", f"write late_signs {ONE}\n"),
+        ("check late_signs:period=8", f"write late_signs {ONE}\n"),
+        ("check 'mine.relax period=8'", f"write mine.relax {ONE}\n"),
+        ("simulate bf16 --against late_signs period=8", f"--against 'late_signs {ONE}'"),
+        ("simulate bf16 --against late_signs --set period=8", f"--against 'late_signs {ONE}'"),
+        ("simulate bf16 --against 'late_signs period=8'", f"write late_signs {ONE}\n"),
+    ],
+)  # fmt: skip
+def test_a_mistyped_setting_gets_the_right_form(arguments: str, form: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(shlex.split(arguments)) != 0
+    assert form in capsys.readouterr().err
+
+
+def test_a_mistyped_setting_in_python_gets_the_right_form() -> None:
+    with pytest.raises(RelaxError, match=f"write late_signs {ONE}"):
+        relaxc.compile("late_signs period=8")
 
 
 def test_settings_must_be_a_dictionary() -> None:
