@@ -21,7 +21,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
 
 RESULTS = Results.beside(__file__)
 HOSTS, STEPS, SPEC = 2, 120, "late_signs"
-NETWORKS = {"perceptron": "1Mbps, 20ms", "transformer": "2Mbps, 50ms"}
+NETWORKS = {"perceptron": "1Mbps, 20ms", "transformer": "2Mbps, 50ms", "convolutional": "3Mbps, 35ms"}
 RELAXC = (sys.executable, "-m", "relaxc")
 ROW = re.compile(rf"^ +({SPEC}(?: --set period=\d+)?) +\S+ +(\S+) (m?s) .* (\S+) %", re.MULTILINE)
 """The row of the prediction's table, with the spec, the step and the fraction of DDP's bytes."""

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,22 @@ class Transformer(nn.Module):
         tokens = tokens * 7919 % 2048
         logits = self.blocks(self.embedding(tokens)) @ self.embedding.weight.T
         return {"loss": nn.functional.cross_entropy(logits / 192, tokens.roll(-1))}
+
+
+class ConvNet(nn.Module):
+    """1.6 million parameters in convolutions of growing width, with batch normalization."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential()
+        for inputs, outputs in pairwise((3, 64, 128, 256, 512)):
+            self.layers.extend([nn.Conv2d(inputs, outputs, 3, 2, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()])
+        self.head = nn.Linear(512, 100)
+
+    def forward(self, tokens: torch.Tensor) -> dict[str, torch.Tensor]:
+        time.sleep(0.25)
+        features = self.layers(torch.randn(len(tokens), 3, 16, 16)).mean((2, 3))
+        return {"loss": nn.functional.cross_entropy(self.head(features), tokens % 100)}
 
 
 def plain(module: nn.Module, folder: Path, last_step: int) -> None:
@@ -95,7 +112,7 @@ def with_lightning(module: nn.Module, folder: Path, last_step: int) -> None:
 
 
 LOOPS = {"plain loop": plain, "Trainer": with_trainer, "Lightning": with_lightning}
-MODELS = {"perceptron": Perceptron, "transformer": Transformer}
+MODELS = {"perceptron": Perceptron, "transformer": Transformer, "convolutional": ConvNet}
 
 if __name__ == "__main__":
     loop, name, results, steps = sys.argv[1:]
