@@ -79,6 +79,16 @@ def test_a_minutes_pause_of_the_host_of_the_store_excludes_nobody(processes: Wor
 
 
 @pytest.mark.slow
+def test_the_host_of_the_store_outlasts_a_slow_workers_detach(processes: WorkerProcesses) -> None:
+    job = {"spec": SPECS["swarm"], "patches": {"relaxc.worker.asynchronous.barrier.ANNOUNCE_TIMEOUT": NEVER}}
+    workers = processes.start_group("wander", 2, ranks={1: {"barrier_delay": 3}}, rank_0_hosts=True, **job)
+    for worker in workers:
+        worker.tell("end")
+    processes.wait(workers)
+    assert [worker.status for worker in workers] == [0, 0], logs(*workers)
+
+
+@pytest.mark.slow
 def test_a_worker_that_holds_the_gil_is_not_lost(processes: WorkerProcesses) -> None:
     workers = start(processes, "ring weights", "hold", heartbeat_timeout=HEARTBEAT_TIMEOUT, held=HEARTBEAT_TIMEOUT + 2)
     processes.wait_for(workers[3], "held")

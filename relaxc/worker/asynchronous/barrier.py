@@ -6,7 +6,9 @@ from typing import Any
 
 import msgspec
 
+from relaxc.comm.failure import ANNOUNCE_TIMEOUT
 from relaxc.comm.failure_detector import FailureDetector
+from relaxc.comm.process_groups import RecoverableStore
 from relaxc.comm.store_reads import peek
 from relaxc.errors import ExchangeError, WorkerLost
 
@@ -55,12 +57,24 @@ class Barrier:
         if detector.rank not in members:
             raise excluded_by_others(detector)
         if detector.rank == members[0] and self.reached > 1:  # All members have left the previous barrier.
-            for name in ("barrier", "members"):
+            for name in ("barrier", "members", "left"):
                 self._store.delete_key(f"{name}/{self.reached - 1}")
+        if not isinstance(self._store, RecoverableStore):  # An elastic run keeps its store until all have ended.
+            self._leave(members)
         return members
 
+    def _leave(self, members: tuple[int, ...]) -> None:
+        """Hold rank 0 back until the other members have left the barrier, since the store may end with its process."""
+        key, end = f"left/{self.reached}", time.monotonic() + ANNOUNCE_TIMEOUT
+        self._store.append(key, f"{self._detector.rank} ")
+        while self._detector.rank == 0 and not self._ranks_in(key).issuperset(members) and time.monotonic() < end:
+            time.sleep(POLL_INTERVAL)
+
     def _arrived(self, barrier: int) -> set[int]:
-        return set(map(int, (peek(self._store, f"barrier/{barrier}") or b"").split()))
+        return self._ranks_in(f"barrier/{barrier}")
+
+    def _ranks_in(self, key: str) -> set[int]:
+        return set(map(int, (peek(self._store, key) or b"").split()))
 
     def _refuse_idle(self, ranks: Iterable[int]) -> None:
         """Raises RX0629 if one of `ranks` answers, but its loop has had no event for the timeout."""

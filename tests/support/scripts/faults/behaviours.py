@@ -18,6 +18,7 @@ import warnings
 import weakref
 import zlib
 from pathlib import Path
+from unittest.mock import Mock
 
 import control
 import torch
@@ -237,7 +238,8 @@ def wander(job, log):
     """Train without synchronization. This worker does `act` when a peer has started its third exchange with it.
 
     `heartbeat_timeout` applies as soon as all workers have attached. In that exchange, the rank `late` finds its peers only after
-    a worker is lost, and a worker that `sends_nothing` behaves as if its first message had failed.
+    a worker is lost, and a worker that `sends_nothing` behaves as if its first message had failed. In
+    `detach()`, each poll of a barrier takes `barrier_delay` seconds.
     """
     store = join(job)
     if job.get("act") == "reset":
@@ -286,6 +288,9 @@ def wander(job, log):
     with relaxed.consensus():
         log("consensus", weight=model.bias[0].item(), workers=relaxed._programs.async_exchanges.groups.workers)
         log("stats", **relaxed.stats())  # later, a slow worker might count the finished workers as lost
+    barrier, delay = exchange.matchmaker.barrier, job.get("barrier_delay", 0)
+    check = barrier._store.check
+    barrier._store = Mock(wraps=barrier._store, check=lambda keys: time.sleep(delay) or check(keys))
     relaxed.detach()
 
 
