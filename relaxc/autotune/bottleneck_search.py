@@ -18,7 +18,7 @@ from relaxc.autotune.bottleneck import Bottleneck, RankSamples, find_bottleneck
 from relaxc.autotune.times import StepSample
 from relaxc.base.log import logger
 from relaxc.base.torch_compat.distributed import Store, default_store
-from relaxc.comm.failure_detector import Poller
+from relaxc.comm.poller import Poller
 from relaxc.comm.rendezvous import own_client
 from relaxc.comm.store_reads import read_keys
 

@@ -22,7 +22,8 @@ from relaxc.autotune.traffic import ExchangeSize, device_for
 from relaxc.base.torch_compat.distributed import PrefixStore, default_group, default_store, timeout_of
 from relaxc.comm.collectives import own_calls
 from relaxc.comm.failure import first_line
-from relaxc.comm.failure_detector import Poller, host_id
+from relaxc.comm.failure_detector import host_id
+from relaxc.comm.poller import Poller
 from relaxc.comm.rendezvous import Rendezvous, measure_latency, own_client, to_timedelta
 from relaxc.comm.store_reads import peek
 

@@ -11,12 +11,8 @@ from contextlib import contextmanager
 from types import FrameType
 
 from relaxc.base.log import logger
-from relaxc.comm.failure_detector import (
-    Answer,
-    Poller,
-    ask,
-    own_socket,
-)
+from relaxc.comm.failure_detector import Answer, ask, own_socket
+from relaxc.comm.poller import Poller
 from relaxc.elastic.verdicts import Limits, Timers
 
 INTERVAL = 0.1

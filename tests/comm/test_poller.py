@@ -7,7 +7,7 @@ import pytest
 
 POLLS_AT_EXIT = """
 import threading
-from relaxc.comm.failure_detector import Poller
+from relaxc.comm.poller import Poller
 
 class Owner:
     def poll(self):

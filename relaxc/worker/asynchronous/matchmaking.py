@@ -33,7 +33,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from relaxc.comm.failure import LOST_WORKER_HELP, STORE_HOST
-from relaxc.comm.failure_detector import FailureDetector, Poller
+from relaxc.comm.failure_detector import FailureDetector
+from relaxc.comm.poller import Poller
 from relaxc.comm.process_groups import RecoverableStore
 from relaxc.comm.store_reads import peek
 from relaxc.errors import ExchangeError
