@@ -21,9 +21,9 @@ class PeriodAdvice(NamedTuple):
 
     @staticmethod
     def of(worker: Worker, replicas: Replicas) -> PeriodAdvice | None:
-        """Describe the run of a worker, or return None unless its efficiencies were measured. Collective."""
+        """Describe the run of a worker. Return None unless its spec is TUNABLE_SPEC, with any period. Collective."""
         manifest, workers = worker.scheduled.manifest, worker.scheduled.schedule.workers
-        # Only the programs are sure to be equal on all ranks, so they decide whether the ranks gather.
+        # All ranks or none must gather. Their programs are equal, but `library_spec` may differ, so it is tested later.
         if not any(control.how == "staggered" for program in manifest.programs for control in program.control):
             return None
         # Each rank has measured its latency to the store, which usually runs on the host of rank 0.

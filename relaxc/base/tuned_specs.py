@@ -27,12 +27,12 @@ def read_setting(text: str) -> tuple[str, str]:
 
 
 def _unquoted(text: str) -> str:
-    """Remove the quotes that a shell would need. A spec has double quotes of its own, but only within a value."""
+    """Remove shell quotes. Double quotes go only if they enclose all of `text`, since a spec's strings have them."""
     return re.sub(r"""^"(.*)"$|'(.*)'""", r"\1\2", text.strip())
 
 
 def with_settings(spec: str, settings: Mapping[str, str]) -> str:
-    """Return the name that `split_settings` reads. It is also valid in a shell, unless `spec` needs quotes."""
+    """Append `settings` to `spec`, as the inverse of `split_settings`. The settings are quoted for a shell."""
     return " ".join([spec, *(_option(f"{name}={value.strip()}") for name, value in settings.items())])
 
 

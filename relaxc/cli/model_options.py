@@ -34,7 +34,7 @@ def load_model(option: str) -> nn.Module:
     if not colon or not module_name or not name:
         raise UsageError(f"--model takes package.module:factory, but got {option!r}")
     try:
-        module_class = nn.Module  # This imports torch.
+        module_class = nn.Module  # `nn` is a lazy import, so a missing torch fails here.
     except ImportError as error:
         raise BuildError("RX0502", "torch is not installed", "pip install torch, or compile without --model") from error
     try:
@@ -73,7 +73,7 @@ def check_computation(computation: float | None) -> float:
 
 def profile_of(model: str, sample: str | None, seconds: float, shards: int) -> Profile:
     """Return the profile of `--model` if a step takes `seconds` on one GPU. Raises UsageError, ModelError (RX04)."""
-    module = load_model(model)  # reports a missing torch, which the next calls import
+    module = load_model(model)  # It comes first, since its error says how to install torch.
     parameters, trace = read_model(module, sample)
     profile = with_shards(estimated_profile(parameters, seconds, "cuda", trace), shards)
     return profile if shards > 1 else replace(profile, buffer_bytes=bytes_of(module.buffers()))

@@ -25,12 +25,14 @@ COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory"
 
 @dataclass(frozen=True)
 class OwnSpec:
-    """The spec of `--spec`, its name in the table, and its arguments in a command."""
+    """The spec that the user has passed to `--spec`."""
 
     program: CheckedProgram
     manifest: Manifest
     title: str
+    """Its name in the table."""
     arguments: str
+    """The words after `--spec` in a command that trains with it."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,8 @@ WIDTH = 100
 
 def differing_settings(left: Sequence[str], right: Sequence[str]) -> tuple[str, str] | None:
     """Return the values of each side, such as "`period = 4`", or None unless the specs differ only in values."""
-    # The texts also have the defaults. The library's names still compare after a release has retuned the spec.
+    # The last identity is a hash. The whole texts are tried first, since they include the default values. Next come
+    # the library's names with their settings, which are comparable even after a release has retuned the spec.
     for texts in zip(reversed(left[:-1]), reversed(right[:-1]), strict=False):
         one, other = map(_parts, texts)
         sides = list(one - other), list(other - one)

@@ -2,7 +2,7 @@
 
 The model divides a plan's communication volume by the bandwidth, subtracts the time that overlaps with computation, and
 adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured step times of the trial
-decide. `relaxc predict` uses the same model (ranking.py). local_steps.py adds the specs with a period.
+decide. `relaxc predict` uses the same model (ranking.py). local_steps.py estimates local SGD.
 """
 
 from collections.abc import Iterable, Sequence

@@ -33,7 +33,7 @@ class LocalSteps(NamedTuple):
     """The fraction of a step that hides an exchange. A collective of the script waits until the exchange has ended."""
 
     def turns(self, period: int) -> int:
-        """Return the steps of a period that start an exchange. A vector is too small to get a step of its own."""
+        """Return how many steps of a period start an exchange. A vector is too small to get a step of its own."""
         return max(min(period, sum(len(each.full_shape) > 1 for each in self.parameters)), 1)
 
     def step(self, period: int) -> float:

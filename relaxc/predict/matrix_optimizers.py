@@ -17,7 +17,7 @@ FOR_MATRIX_OPTIMIZERS = CANDIDATES[:1]
 
 
 def is_matrix_optimizer(optimizer: type) -> bool:
-    """Whether the name of an optimizer's class, or of one of its bases, has one of these words."""
+    """Whether the name of an optimizer's class or of a base class has a word of MATRIX_OPTIMIZERS or VARIANTS."""
     known = {name.lower() for name in (*MATRIX_OPTIMIZERS, *VARIANTS)}
     return any(known & _words(base.__name__) for base in optimizer.__mro__)
 

@@ -28,7 +28,7 @@ def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
 
 
 def library_spec(spec: Spec) -> LibrarySpec | None:
-    """Return the spec of the library that differs from `spec` at most in the numbers of its params."""
+    """Return the library spec that equals `spec` except for the values of numeric params, or None."""
     without_numbers = partial(re.sub, r"(\bparam \w+ =) \d[\d.]*", r"\1")
     own = without_numbers(words(spec.text))
     params = {name: float(value) for name, value in spec.params if isinstance(value, int | float)}

@@ -2,6 +2,6 @@
 
 ZeRO shards the model within each replica, and relaxc averages the gradients of the replicas. Start with patch.py.
 
-relaxc doesn't depend on DeepSpeed, so these modules import it only within functions. internals.py lists the private
-names of DeepSpeed that they use.
+relaxc doesn't depend on DeepSpeed, so these modules import it lazily. internals.py lists the private names of
+DeepSpeed that they use.
 """

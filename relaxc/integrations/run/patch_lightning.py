@@ -81,7 +81,7 @@ def _poll_outside_of_steps(lightning: Any, polls: WeakKeyDictionary[Any, _Polls]
         return polls.get(loop.trainer) if loop is loop.trainer.fit_loop.epoch_loop.val_loop else None
 
     def validate(self: Any) -> Any:
-        """Let a rank leave at once on a signal. The ranks may have different numbers of batches, so they can't poll."""
+        """Let a signal end a rank's validation at once. Its batches can't poll, since their number may vary by rank."""
         if (own := polls_of_validation(self)) is None:
             return run_evaluation(self)
         own.agree(self.trainer)

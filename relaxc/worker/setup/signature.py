@@ -12,7 +12,7 @@ Signature = Mapping[str, str | list[str]]
 """Values by their names in messages. An error names the first item that differs."""
 PLAN = "plan"
 IDENTITIES = "identities"
-"""The key of `Manifest.identities`. They only explain a difference in PLAN, since equal plans may have other texts."""
+"""The key of `Manifest.identities`, which only explain a difference in PLAN. Equal plans may differ in them."""
 
 
 def hash_of(signature: Signature) -> str:
