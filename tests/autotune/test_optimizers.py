@@ -12,7 +12,7 @@ from pool import Pool
 from simulated_link import TORCH, simulated_link
 
 import relaxc
-from relaxc.predict.matrix_optimizers import MATRIX_OPTIMIZERS, is_matrix_optimizer
+from relaxc.predict.matrix_optimizers import NAME_PARTS, WHOLE_WORDS, is_matrix_optimizer
 
 ALL_PLANS = ("four_bits", "three_bits", "two_bits")
 
@@ -51,8 +51,9 @@ def test_another_optimizer_gets_two_bits(pool: Pool, name: str) -> None:
     assert pool.run(autotune, 2, name, False) == [([TORCH, "two_bits"], 0)] * 2
 
 
-def test_only_whole_words_of_a_name_count() -> None:
+def test_only_the_names_of_matrix_optimizers_count() -> None:
     with_matrices = "NorMuon Dion2 FSDPMuon muon_8bit MUON ForeachSOAP PSGDKron KFac EKFAC OrthogonalizedOptimizer"
+    with_matrices += " Normuon SOAPW KLSOAP PSGDLRA"
     others = "DPSGD DpSGD ClipSGD GossipSGD Accordion Kronos"
     names = f"{with_matrices} {others}".split()
     assert [name for name in names if is_matrix_optimizer(type(name, (), {}))] == with_matrices.split()
@@ -85,5 +86,5 @@ def test_a_named_spec_ignores_the_name_of_the_optimizer(pool: Pool) -> None:
 
 
 def test_the_guide_has_the_names() -> None:
-    (sentence,) = re.findall(r"name that contains (.*?) \(case-insensitive", (ROOT / "docs/how-to/run.md").read_text())
-    assert tuple(re.findall(r"`(\w+)`", sentence)) == MATRIX_OPTIMIZERS
+    (sentence,) = re.findall(r"base class, in any case\. (.*)", (ROOT / "docs/how-to/run.md").read_text())
+    assert tuple(re.findall(r"`(\w+)`", sentence)) == (*NAME_PARTS, *WHOLE_WORDS)

@@ -66,3 +66,9 @@ def test_explain_prints_an_entry(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.endswith("    relax gradients { delay = 1, delay = 2 }\n")
     assert main.status(["explain", "RX403"]) == 2
     assert capsys.readouterr().err == "relaxc: there is no error RX403: did you mean `RX0403`?\n"
+
+
+def test_explain_prints_a_link_as_the_path_of_its_page() -> None:
+    texts = " ".join(entry.as_text() for entry in read_entries().values())
+    pages = re.findall(r"\(docs/([^#)]*)", texts)
+    assert pages and all((folder("docs") / page).is_file() for page in pages) and not re.search(r"]\(\S*\.md", texts)
