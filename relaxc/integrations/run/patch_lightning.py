@@ -63,7 +63,7 @@ def defer_sigterm(lightning: Any) -> None:
 
     def received_sigterm(self: Any) -> bool:
         """Hide the signal from a rank that must train on until the others know of it."""
-        trains_on = self.training and self in polls and not polls[self].agreed
+        trains_on = (self.training or _validates_alone(self)) and self in polls and not polls[self].agreed
         return bool(self._signal_connector.received_sigterm and not trains_on)
 
     patch(loop, "_TrainingEpochLoop._broadcast_sigterm_tensor", check)
@@ -78,7 +78,8 @@ def _poll_outside_of_steps(lightning: Any, polls: WeakKeyDictionary[Any, _Polls]
     terminated = lightning.utilities.exceptions.SIGTERMException
 
     def polls_of_validation(loop: Any) -> _Polls | None:
-        return polls.get(loop.trainer) if loop is loop.trainer.fit_loop.epoch_loop.val_loop else None
+        is_shared = loop is loop.trainer.fit_loop.epoch_loop.val_loop and not _validates_alone(loop.trainer)
+        return polls.get(loop.trainer) if is_shared else None
 
     def validate(self: Any) -> Any:
         """Let a signal end a rank's validation at once. Its batches can't poll, since their number may vary by rank."""
@@ -105,6 +106,12 @@ def _poll_outside_of_steps(lightning: Any, polls: WeakKeyDictionary[Any, _Polls]
     patch(evaluation, "_EvaluationLoop.run", validate)
     patch(evaluation, "_EvaluationLoop._store_dataloader_outputs", check_before_metrics)
     patch(fit, "_FitLoop.on_run_end", check_after_training)
+
+
+def _validates_alone(trainer: Any) -> bool:
+    """Whether this rank's own clock has started the current validation. The other ranks may be training."""
+    is_timed = getattr(trainer, "_val_check_time_interval", None) is not None
+    return is_timed and trainer.validating and trainer.state.fn == "fit"
 
 
 @cache

@@ -59,6 +59,12 @@ def test_a_signal_to_one_rank_just_before_a_validation_ends_all_ranks_in_it() ->
     assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 8)] * 2
 
 
+def test_ranks_may_validate_by_their_own_clocks() -> None:
+    timed = {"validates": True, "due": [[4, 20], [5]]}
+    ends, _ = fit("late_signs", {"signals": {}, **timed}, {"signals": {"1": "validation"}, **timed})
+    assert [(end["end"], end["step"]) for end in ends] == [("done", 20), ("SIGTERMException", 10)]
+
+
 def test_a_spec_that_waits_in_each_step_keeps_the_check_of_lightning() -> None:
     assert fit("four_bits", {"signals": {}})[0][0]["broadcasts"] == 20
 

@@ -4,6 +4,7 @@ import importlib
 import json
 import os
 import signal
+import time
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,12 +16,15 @@ RANK = int(os.environ["RANK"])
 
 
 class Module(lightning.LightningModule):
-    """The ranks in `signals` get SIGTERM in the step that it gives, or in their validation."""
+    """The ranks in `signals` get SIGTERM in the step that it gives, or in their validation.
 
-    def __init__(self, signals: dict, logs: bool) -> None:
+    `due` has for each rank the steps after which its clock passes the time between two validations.
+    """
+
+    def __init__(self, signals: dict, logs: bool, due: list | None) -> None:
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(6, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
-        self.signal, self.logs, self.noticed = signals.get(str(RANK)), logs, []
+        self.signal, self.logs, self.due, self.noticed = signals.get(str(RANK)), logs, due, []
 
     def training_step(self, batch, _index):
         if self.signal == self.global_step + 1:
@@ -31,22 +35,24 @@ class Module(lightning.LightningModule):
 
     def on_train_batch_end(self, *_):
         self.noticed += [self.global_step] * self.trainer.received_sigterm
+        if self.due and self.global_step in self.due[RANK]:
+            self.trainer._last_val_time = time.monotonic() - 7200
 
     def validation_step(self, _batch, _index):
         if self.signal == "validation":
             os.kill(os.getpid(), signal.SIGTERM)
-        self.log("held_out", 1.0, sync_dist=True)
+        self.log("held_out", 1.0, sync_dist=not self.due)
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters())
 
 
-def fit(signals: dict, passes: int = 1, logs: bool = False, validates: bool = False) -> dict:
-    module, loader = Module(signals, logs), torch.utils.data.DataLoader(torch.randn(16, 6))
+def fit(signals: dict, passes: int = 1, logs: bool = False, validates: bool = False, due: list | None = None) -> dict:
+    module, loader = Module(signals, logs, due), torch.utils.data.DataLoader(torch.randn(16, 6))
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_steps=20, accumulate_grad_batches=passes, logger=False,
         enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False, num_sanity_val_steps=0,
-        limit_val_batches=1.0 if validates else 0,
+        limit_val_batches=1.0 if validates else 0, val_check_interval={"hours": 1} if due else None,
     )  # fmt: skip
     end = "done"
     with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
