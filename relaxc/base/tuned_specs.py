@@ -28,7 +28,7 @@ def read_setting(text: str) -> tuple[str, str]:
 
 def _unquoted(text: str) -> str:
     """Remove shell quotes. Double quotes go only if they enclose all of `text`, since a spec's strings have them."""
-    return re.sub(r"""^"(.*)"$|'(.*)'""", r"\1\2", text.strip())
+    return re.sub(r"""^"(.*)"$|(?<![^\s=])'(.*)'$""", r"\1\2", text.strip())
 
 
 def with_settings(spec: str, settings: Mapping[str, str]) -> str:

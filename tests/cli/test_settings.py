@@ -137,6 +137,21 @@ def test_the_settings_in_a_name_may_have_the_quotes_of_a_shell(name: str) -> Non
     assert hash_of(name) == hash_of("relax gradients { compress = minmax(4, block = 64), delay = 2 }")
 
 
+def test_a_path_with_settings_keeps_its_apostrophes(tmp_path: Path) -> None:
+    (path := tmp_path / "Ann's and Bob's.relax").write_text(RING)
+    assert hash_of(f"{path} --set delay=4") == hash_of(RING, delay="4")
+
+
+@pytest.mark.parametrize("name", ["missing", "missing.relax", "."])
+def test_settings_are_no_part_of_a_path_without_a_plan(name: str, tmp_path: Path) -> None:
+    errors = []
+    for settings in ("", " --set period=8"):
+        with pytest.raises(RelaxError) as caught:
+            relaxc.Exchange(f"{tmp_path / name}{settings}", [])
+        errors.append(str(caught.value))
+    assert errors[0] == errors[1] and str(tmp_path) in errors[0]
+
+
 ONE, BOTH = "--set period=8", "--set period=8 --set late=2"
 
 
