@@ -51,12 +51,17 @@ def test_no_step_blocks_and_a_signal_to_any_rank_ends_all_ranks_after_the_same_s
 def test_a_signal_in_the_last_steps_or_in_a_validation_ends_all_ranks(ranks: str) -> None:
     cases = (19, False), (19, True), ("validation", True)
     ends, _ = fit("late_signs", *({"signals": dict.fromkeys(ranks, when), "validates": does} for when, does in cases))
-    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", step) for step in (20, 20, 8)]
+    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", step) for step in (20, 20, 13)]
 
 
-def test_a_signal_to_one_rank_just_before_a_validation_ends_all_ranks_in_it() -> None:
-    ends, _ = fit("late_signs", *({"signals": each, "validates": True} for each in ({"0": 7}, {"1": 6})))
-    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 8)] * 2
+def test_a_signal_ends_a_long_validation() -> None:
+    (end,), _ = fit("late_signs", {"signals": dict.fromkeys("01", "long validation"), "validates": True})
+    assert (end["end"], end["step"]) == ("SIGTERMException", 8)
+
+
+def test_a_validation_loader_may_be_empty_on_one_rank() -> None:
+    (end,), _ = fit("late_signs", {"signals": {}, "validates": True, "streams": [[2, 2], [2, 0]]})
+    assert (end["end"], end["step"]) == ("done", 20)
 
 
 def test_ranks_may_validate_by_their_own_clocks() -> None:

@@ -11,6 +11,8 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
+from relaxc.integrations.run.patch_lightning import VALIDATION_GRACE
+
 lightning = importlib.import_module(os.environ.get("PACKAGE", "lightning.pytorch"))
 RANK = int(os.environ["RANK"])
 
@@ -38,17 +40,29 @@ class Module(lightning.LightningModule):
         if self.due and self.global_step in self.due[RANK]:
             self.trainer._last_val_time = time.monotonic() - 7200
 
-    def validation_step(self, _batch, _index):
-        if self.signal == "validation":
+    def validation_step(self, _batch, index, dataloader_idx=0):
+        if self.signal in ("validation", "long validation"):
             os.kill(os.getpid(), signal.SIGTERM)
-        self.log("held_out", 1.0, sync_dist=not self.due)
+        if self.signal == "long validation" and index == 1:
+            time.sleep(VALIDATION_GRACE)
+        self.log("held_out", 1.0, sync_dist=self.trainer.num_val_batches == [8] and not self.due)
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters())
 
 
-def fit(signals: dict, passes: int = 1, logs: bool = False, validates: bool = False, due: list | None = None) -> dict:
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, length: int) -> None:
+        self.length = length
+
+    def __iter__(self):
+        return iter(torch.randn(self.length, 6))
+
+
+def fit(signals, passes=1, logs=False, validates=False, due=None, streams=None) -> dict:
+    """`streams` has for each rank the lengths of its validation loaders."""
     module, loader = Module(signals, logs, due), torch.utils.data.DataLoader(torch.randn(16, 6))
+    held_out = [torch.utils.data.DataLoader(Stream(n)) for n in streams[RANK]] if streams else loader
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_steps=20, accumulate_grad_batches=passes, logger=False,
         enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False, num_sanity_val_steps=0,
@@ -57,7 +71,7 @@ def fit(signals: dict, passes: int = 1, logs: bool = False, validates: bool = Fa
     end = "done"
     with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
         try:
-            trainer.fit(module, loader, loader)
+            trainer.fit(module, loader, held_out)
         except SystemExit as error:
             end = type(error).__name__
     dist.barrier()
