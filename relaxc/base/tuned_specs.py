@@ -11,7 +11,7 @@ ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
 def split_settings(name: str) -> tuple[str, dict[str, str]]:
     """Return the spec and the settings in `name`. Raises RelaxError (RX0109) for a `--set` without NAME=VALUE."""
-    first = re.search(r"(?m)^([^#\n]*?)\s--set\b", name)  # A spec's comment may mention the option.
+    first = re.search(r"(?m)(^[^#\n]*?|\A[^\s#]\S*)\s--set\b", name)  # A comment may mention it, and a path have #.
     if first is None:
         return name, {}
     _, *settings = re.split(r"\s--set\b=?", name[first.end(1) :])

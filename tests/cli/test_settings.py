@@ -137,8 +137,9 @@ def test_the_settings_in_a_name_may_have_the_quotes_of_a_shell(name: str) -> Non
     assert hash_of(name) == hash_of("relax gradients { compress = minmax(4, block = 64), delay = 2 }")
 
 
-def test_a_path_with_settings_keeps_its_apostrophes(tmp_path: Path) -> None:
-    (path := tmp_path / "Ann's and Bob's.relax").write_text(RING)
+@pytest.mark.parametrize("name", ["the team's host's.relax", "run#1.relax"])
+def test_a_path_with_settings_keeps_its_characters(name: str, tmp_path: Path) -> None:
+    (path := tmp_path / name).write_text(RING)
     assert hash_of(f"{path} --set delay=4") == hash_of(RING, delay="4")
 
 
@@ -177,6 +178,7 @@ ONE, BOTH = "--set period=8", "--set period=8 --set late=2"
         ("check 'late_signs(period=8, late=2)'", f"write late_signs {BOTH}\n"),
         ("check 'late_signs { period = 8 }'", f"write late_signs {ONE}\n"),
         ("check late_signs:period=8", f"write late_signs {ONE}\n"),
+        ("check 'late_signs --period 8 -set late=2'", f"write late_signs {BOTH}\n"),
         ("check 'mine.relax period=8'", f"write mine.relax {ONE}\n"),
         ("simulate bf16 --against late_signs period=8", f"--against 'late_signs {ONE}'"),
         ("simulate bf16 --against late_signs --set period=8", f"--against 'late_signs {ONE}'"),
