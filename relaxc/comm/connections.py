@@ -22,30 +22,30 @@ _libc = ctypes.PyDLL(None)  # No call blocks, so it keeps the GIL.
 
 def keep_alive() -> None:
     """Turn on TCP keepalive where it is off, since a firewall or a NAT forgets a connection that is idle."""
-    for descriptor, _, _ in _connections():
+    for descriptor, _ in _connections():
         if not any(_read(_libc.getsockopt, 4, descriptor, socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
             for name, value in KEEPALIVE.items():
                 _libc.setsockopt(descriptor, socket.IPPROTO_TCP, name, struct.pack("i", value), 4)
             _libc.setsockopt(descriptor, socket.SOL_SOCKET, socket.SO_KEEPALIVE, struct.pack("i", 1), 4)
 
 
-def bytes_by_host(only_sent: bool = False) -> Counter[str]:
+def bytes_by_host() -> Counter[str]:
     """Return the bytes that the open connections have delivered, by the peer's address. This host has the key ""."""
     counts = Counter[str]()
-    for descriptor, sent, received in _connections():
+    for descriptor, moved in _connections():
         peer, own = (_address(_read(call, 28, descriptor)) for call in (_libc.getpeername, _libc.getsockname))
-        counts["" if peer == own or peer.startswith("127.") else peer] += sent if only_sent else sent + received
+        counts["" if peer == own or peer.startswith("127.") else peer] += moved
     return counts
 
 
-def _connections() -> Iterator[tuple[int, int, int]]:
+def _connections() -> Iterator[tuple[int, int]]:
     """Yield the descriptor of each established TCP connection, and the bytes that it has sent and received."""
     with suppress(OSError):  # The listing needs a file descriptor too.
         for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
             info = _read(_libc.getsockopt, TCP_INFO.size, descriptor, socket.IPPROTO_TCP, socket.TCP_INFO)
             state, sent, received = TCP_INFO.unpack(info)
             if state == ESTABLISHED:
-                yield descriptor, sent, received
+                yield descriptor, sent + received
 
 
 def _read(call: ctypes._NamedFuncPointer, size: int, *arguments: int) -> bytes:

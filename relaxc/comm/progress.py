@@ -28,21 +28,22 @@ def copying_weights(size: int, is_source: bool) -> Iterator[None]:
 
 
 @contextmanager
-def showing_progress(what: str, size: float, is_logged: bool) -> Iterator[None]:
+def showing_progress(what: str, size: float, is_logged: bool, directions: int = 1) -> Iterator[None]:
     """Log how many of `size` bytes the block has sent. `what` begins the line, as in "rank 0 sends its weights".
 
     The kernel counts the bytes, so the transfer needs no smaller messages, each of which would take a round trip.
+    With two `directions`, the block also receives `size` bytes. Gloo may serve them in turn, so their mean counts.
     """
     if not (is_logged and size) or os.environ.get("LOCAL_RANK", "0") != "0":  # Each shard has its own transfer.
         yield
         return
-    start, before, has_ended = time.monotonic(), bytes_by_host(only_sent=True), threading.Event()
+    start, before, has_ended = time.monotonic(), bytes_by_host(), threading.Event()
 
     def log_lines() -> None:
         while not has_ended.wait(min(max(time.monotonic() - start, FIRST_LINE), LONGEST_PAUSE)):
-            by_host = bytes_by_host(only_sent=True) - before
-            sent = min(by_host.total() - by_host[""] or by_host[""], size)  # A tunnel may begin on this host.
-            seconds = format_seconds(time.monotonic() - start)
+            by_host = bytes_by_host() - before
+            moved = by_host.total() - by_host[""] or by_host[""]  # A tunnel may begin on this host.
+            sent, seconds = min(moved / directions, size), format_seconds(time.monotonic() - start)
             logger.info("%s: %s of %s after %s", what, format_bytes(sent), format_bytes(size), seconds)
 
     threading.Thread(target=log_lines, name="relaxc progress", daemon=True).start()
