@@ -72,7 +72,7 @@ def test_the_summary_of_a_run_that_waits_names_a_longer_period() -> None:
 
 
 def test_the_summary_names_no_period_if_each_step_would_still_wait_for_the_latency() -> None:
-    log = run("--spec late_signs", "40", "40", link="100Mbps, 60ms")
+    log = run("--spec late_signs", "40", "40", link="100Mbps, 200ms")
     assert "limited by the network" in log and "--set period" not in log
 
 
