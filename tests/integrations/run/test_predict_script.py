@@ -328,7 +328,7 @@ def test_a_signal_ends_the_measurement() -> None:
     [
         ([*PREDICT[:3], "--", "touch", "ran"], "give either --hosts or --workers"),
         (["predict", "--hosts", "2", "--", "touch", "ran"], "for example --network"),
-        ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "unrecognized arguments: --spec"),
+        ([*PREDICT, "--spec", "bf61", "--", "touch", "ran"], "the library has no spec"),
         ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "unrecognized arguments: --worker-per"),
         ([*PREDICT, "--network", "fast", "--", "touch", "ran"], "RX0440"),
         ([*PREDICT, "--", "sbatch", "job.sh"], "measures on this host"),
