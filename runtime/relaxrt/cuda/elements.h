@@ -79,14 +79,18 @@ RELAXRT_INLINE void load_vector(const void* from, Item* into) {
   for (int j = 0; j < COUNT; ++j) into[j] = vector.items[j];
 }
 
+// Each unit has its own union, since the compiler may put a union of several units into local memory.
 template <int COUNT, class Item>
 RELAXRT_INLINE void store_vector(void* to, const Item* from) {
-  typedef vector_of<Item, COUNT> Vector;
-  Vector vector;
+  constexpr int PER_UNIT = vector_of<Item, COUNT>::each / int(sizeof(Item));
+  typedef vector_of<Item, PER_UNIT> Vector;
 #pragma unroll
-  for (int j = 0; j < COUNT; ++j) vector.items[j] = from[j];
+  for (int u = 0; u < COUNT / PER_UNIT; ++u) {
+    Vector vector;
 #pragma unroll
-  for (int u = 0; u < Vector::bytes / Vector::each; ++u) static_cast<typename Vector::Unit*>(to)[u] = vector.units[u];
+    for (int j = 0; j < PER_UNIT; ++j) vector.items[j] = from[u * PER_UNIT + j];
+    static_cast<typename Vector::Unit*>(to)[u] = vector.units[0];
+  }
 }
 
 // The elements that a thread takes at once, of a block of n elements: RUNS runs of RUN neighbours. Between two of its runs lies
