@@ -61,11 +61,14 @@ def messages(rank: int, workers: int, layers: int, spec: str) -> dict[str, int]:
 @pytest.mark.parametrize("spec", [loops.CODED, "relax with local_sgd { period = 2 }"])
 def test_more_tensors_take_no_more_messages(pool: Pool, spec: str) -> None:
     few, many = (pool.run(messages, 2, layers, spec) for layers in (5, 150))
+    # If the weights differ between the workers, a load checks that the model has weights that some worker has saved.
+    # Many checksums don't fit into the first message of a gather, and follow in a second one.
+    loads = [counts.pop("state") for counts in (*few, *many)]
+    assert loads == ([0, 0, 0, 0] if spec == loops.CODED else [2, 2, 3, 3])
     assert few == many
     # The comparison, the checksums of the tensors, the tensors that differ, and the confirmation of success.
-    assert few[0]["attach"] <= 4 + TO_CONNECT
-    # If the weights differ between the workers, a load checks that the model has weights that some worker has saved.
-    assert few[0]["state"] <= (0 if spec == loops.CODED else 3)
+    # With local steps, the workers also ask each other whether they have loaded their own weights.
+    assert few[0]["attach"] <= (4 if spec == loops.CODED else 5) + TO_CONNECT
 
 
 def test_equal_models_are_not_sent(pool: Pool) -> None:
