@@ -87,7 +87,7 @@ def resume(rank: int, workers: int, release: str, file: str, way: str, again: st
         training = load(rank, file, saved, "before attach", folder)
         expected = training.train(range(SAVED, SAVED + MORE), rank)
         training.end()
-    if way == "dcp without a tuple" and release != CURRENT:
+    if way == "dcp without a tuple" and release in ("0.10.0", "0.11.0", "0.12.0"):
         if any(key.startswith("control/") for key in saved["relaxed"]):
             assert "States without a tuple" in loops.refused("RX0606", lambda: load(rank, file, saved, way, folder))
             return

@@ -241,9 +241,9 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     given = ("--task", "quadratic", "--workers", 4, "--iterations", 30, "--against", "allreduce", "--seeds", 2)
     assert status(spec, *given, "--network", "100Mbps, 1ms", "--set", "width=4bit", "-o", output) == 0
     out = capsys.readouterr().out
-    assert "predicted time, s" in out and "o s width=4bit   + allreduce" in out and f"{output}: written" in out
+    assert "predicted time, s" in out and "o s --set width=4bit   + allreduce" in out and f"{output}: written" in out
     made = json.loads(output.read_text())
-    assert [c["name"] for c in made["curves"]] == ["s width=4bit", "allreduce"]
+    assert [c["name"] for c in made["curves"]] == ["s --set width=4bit", "allreduce"]
     assert [len(c["seeds"]) for c in made["curves"]] == [2, 2]
     assert all(curve["seconds_of_an_iteration"] > 0.1 for curve in made["curves"]), "computation and an exchange"
 
