@@ -41,6 +41,7 @@ def test_a_long_transfer_says_what_it_sends_and_how_much_has_arrived(run: tuple,
 
 def test_a_rank_that_only_sends_is_not_reported_as_silent(run: tuple) -> None:
     assert "in consensus() for rank" in run[0] and "does not answer" not in run[0], run[0]
+    assert "must call consensus()" not in run[0], run[0]
     assert "a transfer keeps its link busy" in run[0]
 
 
