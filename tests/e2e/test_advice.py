@@ -1,4 +1,4 @@
-"""A user follows the advice of `relaxc predict` and of the log on emulated hosts, and changes the period of a run."""
+"""The advice of `relaxc predict` and of the log holds on emulated hosts, and a user can follow it."""
 
 import json
 import re
@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
+from ports import free_port
 from waiting import HANG
+
+from relaxc.base.units import TIMES
 
 pytestmark = [pytest.mark.slow, pytest.mark.optimized]
 
@@ -34,6 +37,8 @@ for step in range(steps):
     model(torch.randn(8, 64)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
+    if "logs" in sys.argv:
+        dist.all_reduce(torch.ones(1))
 torch.save([model.state_dict(), optimizer.state_dict()], file)
 """
 
@@ -67,10 +72,6 @@ def test_the_printed_command_sends_the_predicted_bytes() -> None:
     assert 100 * report["plans"][0]["bytes"] / report["torch_bytes"] == pytest.approx(percent, rel=0.03)
 
 
-def test_the_summary_of_a_run_that_waits_names_a_longer_period() -> None:
-    assert int(re.search(r"`--set period=(\d+)` may reach a loss sooner", run("--spec late_signs", "48", "16"))[1]) > 4
-
-
 def test_the_summary_names_no_period_if_each_step_would_still_wait_for_the_latency() -> None:
     log = run("--spec late_signs", "40", "40", link="100Mbps, 200ms")
     assert "limited by the network" in log and "--set period" not in log
@@ -82,3 +83,38 @@ def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
     log = run("--spec late_signs --set period=16", "10", "2", "resume", link="100Mbps")
     assert "20: the plan starts anew from the weights in the model, since the spec's settings differ" in log
     assert "the state has `period = 4`, and this run has `period = 16`" in log
+
+
+@pytest.mark.parametrize("habit", ["logs", "quiet"])
+def test_the_summary_names_the_cause_a_period_and_no_more_than_the_links_bandwidth(habit: str) -> None:
+    log = run("--spec late_signs", "48", "16", habit)
+    line = SCRIPT.splitlines().index("        dist.all_reduce(torch.ones(1))") + 1
+    advice = rf"the script's all_reduce at train.py:{line} waits \S+ m?s per step .* Make this call less often"
+    assert bool(re.search(advice, log)) == (habit == "logs")
+    assert "straggler" not in log and int(re.search(r"`--set period=(\d+)` may reach a loss sooner", log)[1]) > 4
+    assert 0 < json.loads(Path("report.json").read_text())["plans"][0]["bottleneck"]["bits_per_second"] <= 100_000
+
+
+def test_the_prediction_has_no_overlap_that_a_collective_of_the_script_prevents() -> None:
+    """The link needs about 0.2 s for the bytes of a step. The collective follows the update, which starts them."""
+    Path("train.py").write_text(SCRIPT.replace("sleep(0.05)", "sleep(0.3)"))
+
+    def added_seconds(habit: str) -> float:
+        torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"
+        command = *torchrun, "train.py", "100", "16", habit
+        output = relaxc("predict", "--network", "500kbps, 1ms", "--hosts", "2", "--", *command)
+        steps = (re.search(rf"{row} \S+ (\S+) (m?s) ", output) for row in ("late_updates", "one host alone"))
+        with_plan, alone = (float(step[1]) * TIMES[step[2]] for step in steps)
+        return with_plan - alone
+
+    assert added_seconds("quiet") < 0.05
+    assert added_seconds("logs") > 0.12
+
+
+def test_automatic_mode_makes_two_long_steps_of_ddp_with_an_empty_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
+    log = run("", "6", "16", link="400kbps, 1ms")
+    of_ddp, with_plan = json.loads(Path("report.json").read_text())["plans"]
+    assert (of_ddp["steps"], with_plan["steps"]) == (2, 4) and "the run waits for the build" in log
