@@ -18,6 +18,7 @@ from relaxc.base.units import TIMES
 pytestmark = [pytest.mark.slow, pytest.mark.optimized]
 
 LINK = "100kbps, 1ms"
+LONGEST_RUN = 3 * HANG  # A run with an empty cache builds the runtime.
 SCRIPT = """
 import os, sys, time, torch, torch.distributed as dist
 from torch import nn
@@ -52,7 +53,7 @@ def _with_the_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def relaxc(*arguments: str) -> str:
     command = [sys.executable, "-m", "relaxc", *arguments]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=LONGEST_RUN, check=False)
     print(ended.stdout, ended.stderr)
     assert ended.returncode == 0
     return " ".join((ended.stdout + ended.stderr).split())
