@@ -14,6 +14,7 @@ from pool import Pool
 from worker_processes import WorkerProcesses
 
 from relaxc.build.compiler import OPTIMIZE
+lazy from relaxc.build.runtime_library import build_runtime
 
 MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
@@ -23,7 +24,7 @@ settings.register_profile("new", deadline=None, suppress_health_check=[HealthChe
 settings.register_profile("fixed", settings.get_profile("new"), derandomize=True)
 settings.load_profile("fixed")
 
-pytest_plugins = ["forked_python.dispatcher", "resume", "sampling"]
+pytest_plugins = ["forked_python.dispatcher", "real_clocks", "sampling"]
 collect_ignore = ["gpu"]  # pytest still collects this folder if its arguments name it
 GPU_TESTS = Path(__file__).resolve().with_name("gpu")
 
@@ -70,7 +71,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if not item.get_closest_marker("slow")]
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
+    has_workers = any({"pool", "processes"}.intersection(item.fixturenames) for item in session.items)
+    if has_workers and not session.config.getoption("--collect-only"):
+        build_runtime()  # outside of any test's timeout, also if pytest is started without make
     gc.freeze()  # later collections then skip the objects of all imported modules
 
 

@@ -1,4 +1,4 @@
-"""`make test-all` runs a seeded sample of the cases of each parametrized test (tests/support/sampling.py)."""
+"""`make test-all` runs a fixed sample of the cases of each parametrized test (tests/support/sampling.py)."""
 
 import os
 import re
@@ -37,8 +37,8 @@ def test_exempt(case):
 """
 
 
-def run_sample(folder: Path, *options: str) -> tuple[set[tuple[str, str]], str]:
-    """Return the function and the case of each test that has run, and the printed seed."""
+def run_sample(folder: Path, *options: str) -> set[tuple[str, str]]:
+    """Return the function and the case of each test that has run."""
     command = [
         sys.executable,
         "-m",
@@ -56,14 +56,17 @@ def run_sample(folder: Path, *options: str) -> tuple[set[tuple[str, str]], str]:
     done = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG, check=True
     )
-    return set(re.findall(r"::test_(\w+)\[(\d+)\]", done.stdout)), re.findall(r"--seed=\w+", done.stdout)[-1]
+    return set(re.findall(r"::test_(\w+)\[(\d+)\]", done.stdout))
 
 
-def test_the_sample_has_all_fast_cases_and_the_printed_seed_repeats_it(tmp_path: Path) -> None:
+def test_the_sample_has_all_fast_cases_and_no_change_of_a_file_draws_another_one(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_suite.py").write_text(SUITE)
-    cases, seed = run_sample(tmp_path, "-n2")
+    cases = run_sample(tmp_path, "-n2")
     assert Counter(function for function, _ in cases) == {"large": 10 + MAX_EXTRA_CASES, "exempt": 100}
     assert {("large", str(case)) for case in range(10)} <= cases
-    assert run_sample(tmp_path, seed) == (cases, seed)
-    assert run_sample(tmp_path, "--seed=1")[0] != run_sample(tmp_path, "--seed=2")[0]
+    assert run_sample(tmp_path, "--seed=1") != cases
+
+    (tmp_path / "conftest.py").write_text(f"{CONFTEST}CHANGED = True")
+    (tmp_path / "test_added.py").write_text(SUITE.replace("def test_", "def test_added_"))
+    assert {case for case in run_sample(tmp_path) if not case[0].startswith("added")} == cases

@@ -76,7 +76,7 @@ def test_the_hooks_and_adapters_use_no_part_of_the_worker() -> None:
 
 
 def test_no_test_file_imports_another_one() -> None:
-    """`make test-all` would not repeat the importing file after a change of the imported file."""
+    """Shared code belongs in tests/support, so that a change of a test file affects only its own shard."""
     imports_tests = re.compile(r"^\s*(from [\w.]*\btest_|(from \S+ )?import .*\btest_)", re.MULTILINE)
     assert not [path.name for path in ROOT.glob("tests/**/*.py") if imports_tests.search(path.read_text())]
 

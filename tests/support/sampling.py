@@ -1,4 +1,4 @@
-"""A plugin of pytest that runs a seeded sample of each parametrized test: `--all --sample-cases`.
+"""A plugin of pytest that runs a fixed sample of each parametrized test: `--all --sample-cases`.
 
 Each function keeps the cases of `make test`, and at most MAX_EXTRA_CASES others. A function with the marker
 `every_case` keeps all its cases.
@@ -11,7 +11,6 @@ from collections import defaultdict
 from dataclasses import astuple, dataclass
 
 import pytest
-from resume import read_hashes
 
 MAX_EXTRA_CASES = 2
 
@@ -20,9 +19,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--sample-cases", action="store_true", help="with --all: run only a sample of each function's cases"
     )
-    parser.addoption(
-        "--seed", help="the seed of --sample-cases; by default it changes with the code, but not with the pages"
-    )
+    parser.addoption("--seed", default="0", help="draws another sample for --sample-cases")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -31,9 +28,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):  # a process of xdist
         config.pluginmanager.register(CaseSampler(*config.workerinput["sample"]))
     else:
-        config.pluginmanager.register(
-            CaseSampler(config.getoption("--seed") or read_hashes(config).code[:8], fast_tests(config))
-        )
+        config.pluginmanager.register(CaseSampler(config.getoption("--seed"), fast_tests(config)))
 
 
 def fast_tests(config: pytest.Config) -> list[str]:
@@ -49,7 +44,7 @@ def fast_tests(config: pytest.Config) -> list[str]:
 
 @dataclass(eq=False)
 class CaseSampler:
-    """Selects the cases, and prints the seed."""
+    """Selects the cases."""
 
     seed: str
     fast_tests: list[str]
@@ -58,7 +53,7 @@ class CaseSampler:
     def pytest_configure_node(self, node) -> None:
         node.workerinput["sample"] = astuple(self)
 
-    @pytest.hookimpl(tryfirst=True)  # The sample must not depend on the tests that -k or --resume leave out.
+    @pytest.hookimpl(tryfirst=True)  # The sample must not depend on the tests that -k leaves out.
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         fast, extra_cases = set(self.fast_tests), defaultdict(list)
         for item in items:
@@ -69,9 +64,3 @@ class CaseSampler:
             random.Random(f"{self.seed} {function}").shuffle(cases)
             left_out.update(cases[MAX_EXTRA_CASES:])
         items[:] = [item for item in items if item not in left_out]
-
-    def pytest_report_header(self) -> str:
-        return f"a sample of the cases; --seed={self.seed} repeats it"
-
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        terminalreporter.write_line(self.pytest_report_header())
