@@ -17,23 +17,22 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: ./.github/actions/set-up
         with:
-          python-version-file: .python-version
-      - name: Make room for two builds of torch
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - name: Allow the user namespaces that emulated hosts need
-        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+          cache: checks
       - run: .ci/run
+
+  shards:
+    uses: ./.github/workflows/shards.yml
 
   actionlint:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12

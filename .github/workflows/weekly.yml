@@ -9,32 +9,31 @@ permissions:
   contents: read
 
 jobs:
-  all-tests:
+  shards:
+    uses: ./.github/workflows/shards.yml
+    with:
+      every-case: true
+
+  fuzz:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: ./.github/actions/set-up
         with:
-          python-version-file: .python-version
-      - name: Make room for two builds of torch
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - name: Allow the user namespaces that emulated hosts need
-        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run --all
-      - if: ${{ !cancelled() }}
-        run: make --keep-going fuzz fuzz-gpu ARGS="--seconds 1200"
+          cache: fuzz
+      - run: .ci/run --keep-going fuzz fuzz-gpu ARGS="--seconds 1200"
 
   without-pins: # finds what a new release of Python, torch or transformers has changed
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.x"
           check-latest: true

@@ -104,7 +104,7 @@ def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
     if not (ROOT / ".ci").is_dir():
         pytest.skip("needs a checkout")
     script = (ROOT / ".ci" / "run").read_text()
-    assert "\ntests=(smoke test-gpu-quick test)" in script and '\nmake "${tests[@]}"' in script
+    assert "\nmake smoke test" in script
 
 
 @pytest.mark.parametrize("spec", [*(plan.spec for plan in CANDIDATES), "late_updates"])
