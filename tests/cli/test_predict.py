@@ -140,12 +140,14 @@ def test_a_script_and_a_model_get_the_same_report(
     script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True)
     monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
     for_model = prose(predict("--network", "5Mbps"))
+    measured = (
+        "Measured: 101,000 trained parameters, 1 process on cpu. "
+        "If the script makes collectives only with several processes, start two to see them. "
+    )
     for size in ("--hosts=4", "--workers=4"):
         assert main.status(["predict", "--network", "5Mbps", size, "--", "true"]) == 0
         for_script = prose(capsys.readouterr().out)
-        assert (
-            re.sub("Measured: 101,000 trained parameters, 1 process on cpu. If .* them. ", "", for_script) == for_model
-        )
+        assert for_script.replace(measured, "") == for_model
 
 
 @pytest.mark.parametrize(
