@@ -14,7 +14,7 @@ from waiting import HANG
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Link, linked_hosts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_clock]
 
 
 @pytest.fixture(scope="module")

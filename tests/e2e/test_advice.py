@@ -5,11 +5,13 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
+from held_compiler import with_empty_cache
 from ports import free_port
 from waiting import HANG
 
@@ -18,7 +20,6 @@ from relaxc.base.units import TIMES
 pytestmark = [pytest.mark.slow, pytest.mark.optimized]
 
 LINK = "100kbps, 1ms"
-LONGEST_RUN = 3 * HANG  # A run with an empty cache builds the runtime.
 SCRIPT = """
 import os, sys, time, torch, torch.distributed as dist
 from torch import nn
@@ -53,17 +54,18 @@ def _with_the_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def relaxc(*arguments: str) -> str:
     command = [sys.executable, "-m", "relaxc", *arguments]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=LONGEST_RUN, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=HANG, check=False)
     print(ended.stdout, ended.stderr)
     assert ended.returncode == 0
     return " ".join((ended.stdout + ended.stderr).split())
 
 
-def run(options: str, *arguments: str, link: str = LINK) -> str:
-    command = [sys.executable, "-m", "relaxc", "run", "--report", "report.json", *shlex.split(options)]
+def run(options: str, *arguments: str, link: str = LINK, prefix: Sequence[str] = ()) -> str:
+    command = [*prefix, sys.executable, "-m", "relaxc", "run", "--report", "report.json", *shlex.split(options)]
     return relaxc("hosts", "--network", link, "--", *command, "--", *forked_python(), "train.py", *arguments)
 
 
+@pytest.mark.real_clock
 def test_the_printed_command_sends_the_predicted_bytes() -> None:
     output = relaxc("predict", "--network", LINK, "--hosts", "2", "--", sys.executable, "train.py", "100", "16")
     options, period = re.search(r"relaxc run (--spec late_signs --set period=(\d+)) -- COMMAND", output).groups()
@@ -73,11 +75,13 @@ def test_the_printed_command_sends_the_predicted_bytes() -> None:
     assert 100 * report["plans"][0]["bytes"] / report["torch_bytes"] == pytest.approx(percent, rel=0.03)
 
 
+@pytest.mark.real_clock
 def test_the_summary_names_no_period_if_each_step_would_still_wait_for_the_latency() -> None:
     log = run("--spec late_signs", "40", "40", link="100Mbps, 200ms")
     assert "limited by the network" in log and "--set period" not in log
 
 
+@pytest.mark.real_clock
 def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
     assert "--set period" not in run("--spec late_signs", "10", "2", link="100Mbps")
     assert "the plan resumes" in run("--spec late_signs --set period=4", "10", "2", "resume", link="100Mbps")
@@ -86,6 +90,7 @@ def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
     assert "the state has `period = 4`, and this run has `period = 16`" in log
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("habit", ["logs", "quiet"])
 def test_the_summary_names_the_cause_a_period_and_no_more_than_the_links_bandwidth(habit: str) -> None:
     log = run("--spec late_signs", "48", "16", habit)
@@ -98,7 +103,9 @@ def test_the_summary_names_the_cause_a_period_and_no_more_than_the_links_bandwid
 
 def test_the_prediction_has_no_overlap_that_a_collective_of_the_script_prevents() -> None:
     """The link needs about 0.2 s for the bytes of a step. The collective follows the update, which starts them."""
-    Path("train.py").write_text(SCRIPT.replace("sleep(0.05)", "sleep(0.3)"))
+    Path("train.py").write_text(
+        "import invented_clock" + SCRIPT.replace("time.sleep(0.05)", "invented_clock.sleep(0.3)")
+    )
 
     def added_seconds(habit: str) -> float:
         torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"
@@ -112,10 +119,16 @@ def test_the_prediction_has_no_overlap_that_a_collective_of_the_script_prevents(
     assert added_seconds("logs") > 0.12
 
 
-def test_automatic_mode_makes_two_long_steps_of_ddp_with_an_empty_cache(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
-    log = run("", "6", "16", link="400kbps, 1ms")
+RELEASES_THE_COMPILER = """
+import logging, os, pathlib
+del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go through `logging`.
+logging.basicConfig(level=logging.INFO)
+logging.getLogger("relaxc").addFilter(lambda line: "waits for the build" in line.getMessage() and pathlib.Path("go").touch() or True)
+"""
+
+
+def test_automatic_mode_makes_two_long_steps_of_ddp_with_an_empty_cache(tmp_path: Path) -> None:
+    Path("train.py").write_text(RELEASES_THE_COMPILER + SCRIPT)
+    log = run("", "6", "16", link="400kbps, 1ms", prefix=with_empty_cache(tmp_path))
     of_ddp, with_plan = json.loads(Path("report.json").read_text())["plans"]
     assert (of_ddp["steps"], with_plan["steps"]) == (2, 4) and "the run waits for the build" in log

@@ -14,10 +14,9 @@ import torch
 from emulated_hosts import skip_without_hosts
 from folders import DDP_SCRIPTS, ROOT
 from forked_python import forked_python
+from held_compiler import with_empty_cache
 from waiting import HANG
 
-from relaxc.build.compiler import find
-from relaxc.build.runtime_library import build_runtime
 from relaxc.cli.main import status
 from relaxc.tools.hosts.hosts import Link, linked_hosts
 
@@ -61,6 +60,7 @@ def run_on_hosts(
     return output
 
 
+@pytest.mark.real_clock
 def test_a_default_run_quantizes_its_gradients_and_logs_the_lines_of_the_documents() -> None:
     output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
     assert re.findall(rf"{SWITCH} (\w+)", output) == ["two_bits"]
@@ -73,6 +73,7 @@ def test_a_default_run_quantizes_its_gradients_and_logs_the_lines_of_the_documen
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
 
 
+@pytest.mark.real_clock
 def test_a_run_that_waits_for_its_buffers_is_limited_by_the_network() -> None:
     """Rank 0 hardly waits in the broadcast, and the plan's own messages take a tenth of its time."""
     output = run_on_hosts(["--spec", "two_bits"], ["until_lines.py", "of buffers"], prefix=["env", "MASK_BYTES=200000"])
@@ -106,23 +107,6 @@ def test_a_run_goes_on_with_ddp_if_the_ports_of_a_plan_are_blocked() -> None:
     assert "the run stays with torch's DDP, since a plan can't connect: rank 0 can't connect to rank 1" in output
 
 
-HELD_COMPILER = """#!/bin/sh
-case "$*" in
-    *unit.cpp*) touch {folder}/compiles object.o; until [ -e {folder}/go ]; do sleep 0.1; done ;;
-    *{runtime.name}*) cp {runtime} . ;;
-    *) exec {compiler} "$@" ;;
-esac
-"""
-"""Compiles the runtime only when the file `go` exists. A real build would take minutes, so it copies the library."""
-
-
-def test_no_step_waits_for_a_missing_runtime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    compiler = tmp_path / "compiler"
-    compiler.write_text(
-        HELD_COMPILER.format(folder=tmp_path, runtime=build_runtime(), compiler=shlex.join(find().command))
-    )
-    compiler.chmod(0o755)
-    # The switch of the emulated hosts is compiled too, so only the workers get the empty cache.
-    variables = ["env", f"CXX={compiler}", f"RELAXC_CACHE={tmp_path / 'cache'}"]
-    run_on_hosts([], ["until_files.py", str(tmp_path)], prefix=variables)
+def test_no_step_waits_for_a_missing_runtime(tmp_path: Path) -> None:
+    run_on_hosts([], ["until_files.py", str(tmp_path)], prefix=with_empty_cache(tmp_path))
     assert SWITCH in (tmp_path / "log").read_text()

@@ -7,6 +7,7 @@ import signal
 from contextlib import nullcontext
 from pathlib import Path
 
+import invented_clock  # noqa: F401
 import torch
 import torch.distributed as dist
 from torch import nn
