@@ -18,6 +18,7 @@ from relaxc.build.runtime_library import load_runtime
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
+from relaxc.plan.equilibration import Stack, stack_operand
 from relaxc.plan.routes import Kernel
 from relaxc.worker.setup.kernel_loading import _launch
 
@@ -74,7 +75,7 @@ class Gpu:
         self.decoded, rows = torch.zeros_like(self.tensor), -(-elements // COLUMNS)
         self.operands = {
             "residual": torch.zeros(elements, dtype=torch.bfloat16, device=device),
-            "stack": torch.tensor([rows, COLUMNS, 0, 0], device=device),
+            "stack": torch.tensor(stack_operand(Stack(1, rows, COLUMNS), 0), device=device),
             "factors": torch.ones(rows + COLUMNS, dtype=torch.bfloat16, device=device),
         }
         self.message, self.mean = torch.zeros(2, -(-elements // 8) * 32, dtype=torch.uint8, device=device)

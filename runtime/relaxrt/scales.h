@@ -11,6 +11,8 @@ struct stack {
   int64_t rows, columns;
   int64_t stride;  // the distance between the scales of two matrices; 0 if all have the same scales
   int64_t shift;   // added to `segment.first` to get the position in the stack
+  uint64_t elements;                  // of one matrix
+  uint64_t multiplier, dropped_bits;  // position / columns is position * multiplier >> (32 + dropped_bits), for 31 bits
 };
 
 // An element of a stack, with the scales of its matrix.

@@ -11,11 +11,11 @@ from benchmarks.gpu.kernel_speed import Case, Gpu
 pytestmark = gpu.only_mock_gpu
 
 LIMITS = {
-    Case("fitted(2.5)", "encode_with_feedback"): 4500,
-    Case("fitted(2.5)", "decode"): 1600,
-    Case("fitted(2.5)", "encode_with_feedback", is_of_default_plan=True): 4500,
-    Case("fitted(2.5)", "average", is_of_default_plan=True): 6200,
-    Case("fitted(2.5)", "decode", is_of_default_plan=True): 1600,
+    Case("fitted(2.5)", "encode_with_feedback"): 2900,
+    Case("fitted(2.5)", "decode"): 1150,
+    Case("fitted(2.5)", "encode_with_feedback", is_of_default_plan=True): 4150,
+    Case("fitted(2.5)", "average", is_of_default_plan=True): 5900,
+    Case("fitted(2.5)", "decode", is_of_default_plan=True): 1350,
 }
 
 

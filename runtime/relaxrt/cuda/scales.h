@@ -5,43 +5,52 @@
 
 namespace relaxrt {
 
-// Carries the overflow of a row or column number `digit`, which is at most 2^30 too large. Returns the carry.
-// A GPU has no division, and emulates one of 32 bits much faster than one of 64 bits.
-RELAXRT_INLINE uint32_t carry(int64_t& digit, int64_t size) {
-  const uint32_t over = uint32_t(digit - size), small_size = size < 1 << 30 ? uint32_t(size) : 1u << 30;
-  digit = over % small_size;
-  return 1 + over / small_size;
+// A codec block in the matrix of its first element. A GPU has no division, and needs several instructions for each operation on
+// 64 bits. So whole tiles find their rows with a multiplication, from a position of 31 bits.
+struct block_in_matrix {
+  const stack& sizes;
+  const uint16_t* scales;
+  uint32_t first;
+  bool suits_whole_tiles;  // the block ends in this matrix, its positions have 31 bits, and each of its runs lies within a row
+};
+
+// `position` has the same origin as `segment.first`.
+template <int BLOCK, int RUN>
+RELAXRT_INLINE block_in_matrix find_block(const stack& sizes, const uint16_t* scales, uint64_t position) {
+  uint64_t first = position + uint64_t(sizes.shift);
+  if (first >= sizes.elements) scales += int64_t(first / sizes.elements) * sizes.stride, first %= sizes.elements;
+  const bool is_inside = first + BLOCK <= sizes.elements && first + BLOCK <= 1u << 31;
+  return {sizes, scales, uint32_t(first), is_inside & ((uint32_t(sizes.columns) | uint32_t(first)) % RUN == 0)};
 }
 
-// Goes `elements` further, also across rows and matrices.
-RELAXRT_INLINE void skip(place& at, int32_t elements) {
-  if ((at.column += elements) < at.sizes.columns) return;
-  if ((at.row += carry(at.column, at.sizes.columns)) < at.sizes.rows) return;
-  at.scales += carry(at.row, at.sizes.rows) * at.sizes.stride;
-}
-
-// Whether each run from `position` on lies within a row. Whole tiles need that.
-template <int RUN>
-RELAXRT_INLINE bool has_runs_in_rows(const stack& sizes, uint64_t position) {
-  return (uint64_t(sizes.columns) | (position + uint64_t(sizes.shift))) % RUN == 0;
-}
-
-// Writes the scales of a tile, whose first element is `at`. Elements after the block's end get the scale 0.
+// Writes the scales of a whole tile.
 template <class Tile>
-RELAXRT_INLINE void read_scales(const Tile& tile, place at, uint16_t (&of_rows)[Tile::EACH], uint16_t (&of_columns)[Tile::EACH]) {
+RELAXRT_INLINE void read_scales(const Tile& tile, const block_in_matrix& block, uint16_t (&of_rows)[Tile::EACH],
+                                uint16_t (&of_columns)[Tile::EACH]) {
+  const stack& sizes = block.sizes;
+  const uint32_t first = block.first + uint32_t(tile.first), first_column = uint32_t(sizes.rows) + first;
 #pragma unroll
-  for (int run = 0; run < Tile::EACH; run += Tile::RUN, skip(at, Tile::STEP)) {
-    if (Tile::IS_WHOLE || (tile.has(Tile::RUN - 1) && at.column + Tile::RUN <= at.sizes.columns)) {
+  for (int run = 0; run < Tile::EACH; run += Tile::RUN) {
+    const uint32_t further = run / Tile::RUN * Tile::STEP;
+    const uint32_t row = __umulhi(first + further, uint32_t(sizes.multiplier)) >> uint32_t(sizes.dropped_bits);
+    const uint16_t* const columns = block.scales + int32_t(first_column - row * uint32_t(sizes.columns)) + further;
 #pragma unroll
-      for (int j = 0; j < Tile::RUN; ++j) of_rows[run + j] = scale_of_row(at), of_columns[run + j] = scales_of_columns(at)[j];
-      continue;
-    }
-    place next = at;
+    for (int j = 0; j < Tile::RUN; ++j) of_rows[run + j] = block.scales[row], of_columns[run + j] = columns[j];
+  }
+}
+
+// Writes the scales of any other tile, which has one run and begins at `at`. Elements after the block's end get the scale 0.
+template <class Tile>
+RELAXRT_INLINE void read_scales(const Tile& tile, place at, uint16_t (&of_rows)[Tile::RUN], uint16_t (&of_columns)[Tile::RUN]) {
+  if (tile.has(Tile::RUN - 1) && at.column + Tile::RUN <= at.sizes.columns) {
 #pragma unroll
-    for (int j = run; j < run + Tile::RUN; ++j, advance(next, 1)) {
-      of_rows[j] = tile.has(j) ? scale_of_row(next) : uint16_t(0);
-      of_columns[j] = tile.has(j) ? *scales_of_columns(next) : uint16_t(0);
-    }
+    for (int j = 0; j < Tile::RUN; ++j) of_rows[j] = scale_of_row(at), of_columns[j] = scales_of_columns(at)[j];
+    return;
+  }
+#pragma unroll
+  for (int j = 0; j < Tile::RUN; ++j, advance(at, 1)) {
+    of_rows[j] = tile.has(j) ? scale_of_row(at) : uint16_t(0);
+    of_columns[j] = tile.has(j) ? *scales_of_columns(at) : uint16_t(0);
   }
 }
 

@@ -249,6 +249,7 @@ static Item atomic(Item* at, Change change) {
 #define __any_sync(mask, truth) int(emulation::ballot(mask, truth, "__any_sync in " EMULATION_SITE) != 0)
 
 static inline int __popc(unsigned bits) { return __builtin_popcount(bits); }
+static inline unsigned __umulhi(unsigned a, unsigned b) { return uint64_t(a) * b >> 32; }
 static inline unsigned __funnelshift_l(unsigned low, unsigned high, unsigned shift) { return (uint64_t(high) << 32 | low) << shift >> 32; }
 
 template <class Item>
