@@ -27,6 +27,32 @@ def test_the_means_have_the_bits_of_the_cpu(pool: Pool, hosts: str, way: str) ->
     pool.run(compare_with_cpu, len(hosts), hosts, way)
 
 
+SHAPES = {"eights": (24, 768), "fours": (130, 100), "odd": (131, 97), "long": (3, 9000), "experts": (3, 40, 72)}
+"""Each of the two ranks owns whole blocks of `two_bits` in these parameters."""
+
+
+def means_of_whole_blocks(rank: int, device: torch.device) -> list[torch.Tensor]:
+    """Return the means of the third step, which scales both rows and columns."""
+    model = weak_rows.Weights(**{name: torch.zeros(shape) for name, shape in SHAPES.items()}).to(device)
+    relaxed = loops.attach("two_bits", model, transport="gloo")
+    for step in range(3):
+        model.zero_grad()
+        model({name: weak_rows.gradient(rank, step, shape) for name, shape in SHAPES.items()}).backward()
+        means = [parameter.grad.to("cpu", copy=True) for parameter in model.parameters()]
+        loops.idle_step(relaxed)
+    relaxed.detach()
+    return means
+
+
+def compare_whole_blocks(rank: int, _workers: int) -> None:
+    found, wanted = (means_of_whole_blocks(rank, on) for on in (gpu.use_device(rank), torch.device("cpu")))
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+
+
+def test_whole_blocks_of_the_default_codec_have_the_bits_of_the_cpu(pool: Pool) -> None:
+    pool.run(compare_whole_blocks, 2)
+
+
 def count(rank: int, _workers: int, spec: str) -> gpu.Counts:
     """Count the step after the first two measurements."""
     model = weak_rows.Weights().to(device := gpu.use_device(rank))

@@ -10,15 +10,17 @@ from unittest.mock import patch
 import gpu
 import pytest
 import torch
+from cuda_launcher import without_whole_blocks
 from fixed_gradients import SPECS, backward, model_of, plan_of
 from log_lines import warned
 from pool import Pool
 
 import relaxc
 from relaxc.build import nvrtc
-from relaxc.build.kernels import CUDA_SOURCE
+from relaxc.build.kernels import CUDA_KERNEL, CUDA_SOURCE
 from relaxc.cli.doctor import examine
 from relaxc.cli.finding import Level
+from relaxc.errors import BuildError
 from relaxc.worker.setup.kernel_loading import KernelFiles
 
 SHAPES = {"a": (9, 37), "b": (1,)}
@@ -100,6 +102,18 @@ def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int
 def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
     ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec)
     assert launches == kernels or not gpu.IS_MOCK
+
+
+@pytest.mark.parametrize("spec", ["two_bits", "relax gradients { compress = minmax(4, block = 32), equilibrate = 32 }"])
+def test_each_kernel_that_does_nothing_in_whole_blocks_is_refused(spec: str, tmp_path: Path) -> None:
+    plan = relaxc.compile(spec)
+    source = Path(shutil.copytree(plan.folder, tmp_path / "plan")) / CUDA_SOURCE
+    kernels = CUDA_KERNEL.finditer(source.read_text())
+    broken = {k["symbol"] for k in kernels if k["symbol"].endswith("f32") and without_whole_blocks(k[0]) != k[0]}
+    source.write_text(without_whole_blocks(source.read_text()))
+    with pytest.raises(BuildError, match="RX0596") as raised:
+        KernelFiles(plan.manifest, source.parent).for_device(torch.device("cuda", 0), {"f32"})
+    assert set(raised.value.message.rpartition(": ")[2].split(", ")) == broken
 
 
 def test_the_doctor_runs_the_self_test() -> None:

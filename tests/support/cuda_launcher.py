@@ -1,6 +1,7 @@
 """Launch generated CUDA kernels one by one through the driver. kernel_inputs.run_emulated does the same under the emulation."""
 
 import ctypes
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -147,6 +148,11 @@ class Launched:
             made, held = self(given, grid, skew)
             assert rough or made == message, (grid, skew)
             assert all(map(near if rough else same, held, memory, strict=True)), (grid, skew)
+
+
+def without_whole_blocks(source: str) -> str:
+    """Plant a fault in generated CUDA source: its kernels do nothing in the code for whole blocks."""
+    return re.sub(r"work\(relaxrt::tile<THREADS, RUN, \d+, BLOCK>\(\)\);", "", source)
 
 
 def near(a: Array, b: Array) -> bool:

@@ -36,6 +36,25 @@ KINDS = (
 EDGES = (0, 1, 511, 512, 513, 1031)
 """Segment lengths for edge cases: 0, 1, the lengths around the block size of 512, and a prime."""
 SPECIAL = ("normal", "nan", "inf", "denormal")
+STACKS = (
+    (Stack(40, 17, 8), 8),  # a multiple of 8 columns: a block spans many matrices
+    (Stack(1, 12, 768), 520),  # this segment has twice as many blocks
+    (Stack(1, 1, 512), 1024),  # the scales repeat, as they do for a parameter that gets none
+    (Stack(1, 2, 4096), 0),
+    (Stack(2, 2, 4104), 2 * 4104 - 504),  # a block spans two matrices
+    (Stack(1, 2, 20000), 8),  # a block lies within a row
+    (Stack(1, 70000, 65544), 69998 * 65544 - 1000),  # the position is beyond 2^32
+    (Stack(2, 45, 100), 2204),  # a multiple of 4 only
+    (Stack(2, 1, 4092), 4088),
+    (Stack(1, 2, 20004), 19700),
+    (Stack(1, 70, 64), 3),  # the segment begins within a run
+    (Stack(2, 30, 97), 0),  # odd
+    (Stack(1, 2, 4099), 3600),
+    (Stack(2, 1, 20001), 19700),
+)
+"""A kernel with scales also gets whole blocks of these matrices, which begin at the given element."""
+WHOLE = 1024
+"""The fewest elements of these blocks. A warp takes the code for whole blocks only if all its blocks are whole."""
 
 
 @dataclass
@@ -93,16 +112,20 @@ def _lengths(kernel: BlockKernel, lengths: tuple[int, ...]) -> tuple[int, ...]:
 def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths | None = None) -> KernelInputs:
     rng = np.random.default_rng(seed)
     real = kernel_calls.real_of(kernel.dtype)
-    parts = []
-    for place, (n, kind) in enumerate(lengths or rotated(kernel, seed)):
+    parts, has_scales = [], any(o.type == "stack" for o in kernel.operands)
+    segments = [(n, kind, None) for n, kind in lengths or rotated(kernel, seed)]
+    if has_scales and not lengths:
+        whole = -(-WHOLE // (kernel.block or 1)) * (kernel.block or 1)
+        segments += [(2 * whole if where == STACKS[1] else whole, "normal", where) for where in STACKS]
+    for place, (n, kind, where) in enumerate(segments):
         first = (place % 3) * (kernel.block or 0) + (2**32 // (kernel.block or 1) * (kernel.block or 0)) * (
             place % 4 == 1
         )
-        scales = _scales(n, first, rng) if any(o.type == "stack" for o in kernel.operands) else {}
+        scales = _scales(*(where or _any_stack(n, rng)), first, rng) if has_scales else {}
         held = [scales[o.type] if o.type in scales else _memory(kernel, o, kind, n, rng) for o in kernel.operands]
         parts.append(Part(held, n, first, place))
     senders = {"none": 0, "one": 1, "many": WORKERS}[kernel.inputs]
-    kinds = [kind for _, kind in lengths] if lengths else [None] * len(parts)
+    kinds = [kind if lengths or where else None for _, kind, where in segments]
     messages = [
         b"".join(_message(kernel, launch, p.elements, kind, rng) for p, kind in zip(parts, kinds, strict=True))
         for _ in range(senders)
@@ -116,11 +139,15 @@ def drawn(kernel: BlockKernel, launch: LaunchPlan, seed: int, lengths: Lengths |
     )
 
 
-def _scales(n: int, first: int, rng: np.random.Generator) -> dict[str, Array]:
-    """The operands of `equilibrate` by their types. The `n` elements begin anywhere in the first of some matrices."""
+def _any_stack(n: int, rng: np.random.Generator) -> tuple[Stack, int]:
+    """Return some matrices, and the element of the first one at which `n` elements begin."""
     rows, columns = int(rng.choice([1, 2, 17])), int(rng.choice([1, 3, 4, 50, 5000]))
     skipped = int(rng.integers(rows * columns))
-    stack = Stack(max(1, -(-(skipped + n) // (rows * columns))), rows, columns)
+    return Stack(max(1, -(-(skipped + n) // (rows * columns))), rows, columns), skipped
+
+
+def _scales(stack: Stack, skipped: int, first: int, rng: np.random.Generator) -> dict[str, Array]:
+    """The operands of `equilibrate` by their types, for a segment that begins after `skipped` elements of `stack`."""
     factors = np.exp2(rng.integers(LARGEST_EXPONENT + 1, size=stack.norms)).astype(np.float32)
     return {"stack": np.array(stack_operand(stack, skipped - first)), "lines": to_bits(factors, "bf16")}
 
