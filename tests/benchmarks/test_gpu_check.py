@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import torch
+from kernel_cases import by_routes
 from older_pythons import older_python
 from ports import free_port
 from waiting import HANG, until
@@ -316,3 +317,10 @@ def test_an_unknown_address_fails_at_once(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(socket, "gethostbyname", refuse)
     with pytest.raises(PartFailed, match="the host name frist can't be resolved"):
         Cluster(on_card()).connect("frist", 29500, "settings")
+
+
+@pytest.mark.parametrize("field", ["fitted", "top"])
+def test_the_sanitizer_runs_an_encoder_and_a_decoder_of_each_primitive(field: str) -> None:
+    kernels = [kernel for kernel in by_routes() if kernel.symbol.startswith(check.SANITIZED_KERNELS)]
+    inputs = {kernel.inputs for kernel in kernels if any(each.wire.kind == field for each in kernel.fields)}
+    assert inputs >= {"none", "many"}

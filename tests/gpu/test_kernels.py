@@ -3,14 +3,18 @@
 This tests the rounding, barriers and shuffles of the GPU itself, which kernels/cuda/test_kernels.py emulates.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import gpu
 import manual_codecs as codecs
 import pytest
 import torch
+from cuda_emulation import CudaCall
 from cuda_launcher import Device, Launched, without_whole_blocks
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
 from kernel_inputs import compile_for_cpu
@@ -31,8 +35,18 @@ def compile_for_both(
 ) -> Compiled:
     """Compile kernels for the CPU and for the GPU. `edit` changes the source for the GPU."""
     source, launches = emit_cuda(kernels)
-    cubin = build_cubin(edit(source), "sm_{}{}".format(*torch.cuda.get_device_capability(0)))
-    return compile_for_cpu(kernels, folder), device.loaded(cubin.read_bytes(), launches)
+    return compile_for_cpu(kernels, folder), device.loaded(cubin_of(edit(source)), launches)
+
+
+def cubin_of(source: str) -> bytes:
+    return build_cubin(source, "sm_{}{}".format(*torch.cuda.get_device_capability(0))).read_bytes()
+
+
+@pytest.fixture(autouse=True)
+def _find_global_races() -> Iterator[None]:
+    """Other tests leave this off, since it takes much memory for large tensors."""
+    with gpu.settings(global_races=1) if gpu.IS_MOCK else nullcontext():
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -65,3 +79,37 @@ def test_the_inputs_reach_the_code_for_whole_blocks_with_scales(dtype: str, devi
     launched["decode"].assert_matches(functions["decode"], kernel, 0, [(1, 1)])  # no block is aligned
     with pytest.raises(AssertionError):
         launched["decode"].assert_matches(functions["decode"], kernel, 0, [(1, 0)])
+
+
+EXCHANGE_IN_SCRATCH = """
+#include "relaxrt/cuda/kernel.h"
+extern "C" __global__ void exchange(relaxrt_cuda_call call) {{
+  volatile uint8_t* const scratch = call.scratch + blockIdx.x * call.scratch_bytes;
+  scratch[threadIdx.x] = 1;
+  {barrier};
+  scratch[64 + threadIdx.x] = scratch[threadIdx.x ^ {distance}];
+}}
+"""
+OF_THREADS = "exchange: race: two threads access global memory without a barrier between them"
+
+
+@gpu.only_mock_gpu
+@pytest.mark.parametrize(
+    ("barrier", "distance", "scratch_bytes", "reports"),
+    [
+        ("__syncthreads()", 32, 128, []),
+        ("__syncwarp()", 1, 128, []),
+        ("", 1, 128, [OF_THREADS]),
+        ("__syncwarp()", 32, 128, [OF_THREADS]),
+        ("__syncthreads()", 32, 64, ["exchange: race: two thread blocks access global memory"]),
+    ],
+)
+def test_a_race_in_global_memory_is_reported(
+    barrier: str, distance: int, scratch_bytes: int, reports: list[str], device: Device
+) -> None:
+    launch = SimpleNamespace(symbol="exchange", threads=64)
+    cubin = cubin_of(EXCHANGE_IN_SCRATCH.format(barrier=barrier, distance=distance))
+    scratch = torch.zeros(256, dtype=torch.uint8, device="cuda:0")
+    call = CudaCall(scratch=scratch.data_ptr(), scratch_bytes=scratch_bytes)
+    device.run(device.loaded(cubin, [launch])["exchange"].function, launch, 2, call)
+    assert gpu.take_reports() == reports

@@ -43,9 +43,13 @@ SLOWNESS_OF_MOCK_GPU = 4
 TIME_FOR_LAST_TEST = 120
 """pytest begins no test within this many seconds of its time limit, so that it can print its summary."""
 FEW_TESTS = ("tests/gpu/test_checks.py",)
+SANITIZED_KERNELS = (
+    "route_1_", "route_40_", "fused_2", "route_120_", "route_133_", "fitted_0_encode", "fitted_1_reduce", "scaled_10_",
+)  # fmt: skip
+"""The beginnings of the symbols of some kernels of each kind, with encoders and decoders of `top` and `fitted`."""
 SANITIZED_TESTS = (
     "tests/gpu/test_kernels.py", "tests/gpu/test_exchanges.py",
-    "-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fused_2))",
+    "-k", f"(one_rank_in_other_types and float64) or (every_kernel and ({' or '.join(SANITIZED_KERNELS)}))",
 )  # fmt: skip
 """The tests that run with compute-sanitizer, which makes kernels up to a hundred times slower."""
 BUILDS = "benchmarks.gpu.check.builds"

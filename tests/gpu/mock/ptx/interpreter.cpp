@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstring>
 #include <deque>
+#include <optional>
 #include <thread>
 #include <utility>
 
@@ -41,6 +42,8 @@ struct Memories {
   SharedMemory shared;
   std::vector<NamedBarrier> barriers;  // only in a resident block
   bool has_progress = false;           // a thread has written memory, or has passed a named barrier
+  Barriers passed;
+  std::optional<GlobalUses> global_uses;  // only if the launch finds races in global memory
 
   bool is_resident() const { return !barriers.empty(); }
 };
@@ -70,7 +73,7 @@ uint64_t combine_atomically(const Instruction& instruction, uint64_t old_value, 
 class Warp {
  public:
   Warp(const Kernel& kernel, const Launch& launch, unsigned block, unsigned first_thread, Storage& storage, Memories& memories)
-      : kernel_(kernel), memories_(memories), first_thread_(first_thread) {
+      : kernel_(kernel), memories_(memories), block_(block), first_thread_(first_thread) {
     registers_ = {storage.registers, kernel.constants.data()};
     local_ = storage.local;
     alive_ = ready_ = launch.threads - first_thread >= warp_size ? ~Mask{0} : (Mask{1} << (launch.threads - first_thread)) - 1;
@@ -240,7 +243,7 @@ class Warp {
     at_exchange_ |= active, ready_ &= ~active;
     if (threads_at(next, at_exchange_) != members) return;
     at_exchange_ &= ~members, ready_ |= members;
-    if (instruction.opcode == bar_) return memories_.shared.pass_barrier_of_warp(first_thread_);
+    if (instruction.opcode == bar_) return memories_.passed.pass_in_warp(first_thread_);
     instruction.opcode == vote_ ? vote(instruction, members) : shuffle(instruction, members);
   }
 
@@ -267,12 +270,16 @@ class Warp {
   }
 
   char* locate(const Instruction& instruction, uint64_t address, unsigned bytes, int lane) {
-    const bool writes = instruction.opcode != ld_, is_atomic = writes && instruction.opcode != st_;
+    const bool writes = instruction.opcode != ld_;
+    const ThreadAccess access{int(first_thread_) + lane, writes, /*is_atomic=*/writes && instruction.opcode != st_};
     if (instruction.has(Modifier::shared_)) address = uint32_t(address) + shared_window;
     if (instruction.has(Modifier::local_) || instruction.has(Modifier::param_)) address += local_window;
     if (address & (bytes - 1)) throw Error("illegal access: a misaligned address in " + instruction.text);
-    if (address < shared_window || instruction.has(Modifier::global_)) return memories_.global->access(address, bytes, writes);
-    if (address < local_window) return memories_.shared.access(address - shared_window, bytes, first_thread_ + lane, writes, is_atomic);
+    if (address < shared_window || instruction.has(Modifier::global_)) {
+      if (memories_.global_uses) memories_.global_uses->add(address, bytes, block_, access, memories_.passed);
+      return memories_.global->access(address, bytes, writes);
+    }
+    if (address < local_window) return memories_.shared.access(address - shared_window, bytes, access, memories_.passed);
     if (address - local_window + bytes > kernel_.local_bytes) throw Error("illegal access: beyond the end of local memory");
     return local(lane) + (address - local_window);
   }
@@ -304,7 +311,7 @@ class Warp {
 
   const Kernel& kernel_;
   Memories& memories_;
-  const unsigned first_thread_;
+  const unsigned block_, first_thread_;
   Registers registers_;
   char* local_;
   std::array<uint32_t, warp_size> positions_{};  // of the next instruction of each thread
@@ -322,14 +329,14 @@ uint64_t run_block(const Kernel& kernel, const Launch& launch, unsigned block, M
     if (&warp != &warps.front() && reached != barrier) throw Error("not all threads reach a barrier");
     barrier = reached;
   };
-  memories.shared.pass_barrier();
+  memories.passed.pass();
   for (unsigned thread = 0; thread < launch.threads; thread += warp_size) {
     // If the first warp has ended without a barrier, all warps use its storage, which is in the processor's cache.
     Storage& storage = storages[barrier == nowhere ? 0 : thread / warp_size];
     run_warp(warps.emplace_back(kernel, launch, block, thread, storage, memories));
   }
   while (barrier != nowhere) {
-    memories.shared.pass_barrier();
+    memories.passed.pass();
     for (Warp& warp : warps) run_warp(warp);
   }
   return std::ranges::max_element(warps, {}, &Warp::instructions)->instructions();
@@ -387,6 +394,7 @@ void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_
 
 uint64_t run(const Kernel& kernel, const Launch& launch, mock_gpu::KernelMemory& memory) {
   Memories memories{&memory, SharedMemory(kernel.shared_bytes)};
+  if (launch.finds_global_races) memories.global_uses.emplace();
   uint64_t longest = 0;
   for (unsigned block = 0; block < launch.blocks; ++block) longest = std::max(longest, run_block(kernel, launch, block, memories));
   return longest;
