@@ -1,15 +1,13 @@
-"""The runs that are recorded, and the clusters for which their steps are estimated."""
+"""The runs that are recorded."""
 
 import math
 from typing import NamedTuple
 
 from benchmarks.gpu.recording import HOSTS
-from benchmarks.gpu.replay.rates import A100, H100, RTX_4090, Cluster
 from benchmarks.support.identity import AUTOMATIC
 from relaxc.plan.equilibration import PERIOD
 
 RING = "compress=8bit, topology=ring, delay=2"
-MODEL_NAMES = {"gpt2": "GPT-2", "resnet50": "ResNet-50", "llama1b": "Llama-1B", "llama8b": "Llama-8B"}
 LONG_LATENCY = 0.025
 MIN_STEPS = 4
 DEFAULT_PLANS = ("four_bits", "three_bits", "two_bits")
@@ -107,35 +105,3 @@ CASES = [
     *cases("llama8b", 1, *BASELINES),
     *cases("llama8b", 2, "two_bits", *HSDP),
 ]
-
-ONE_HOST = Cluster(RTX_4090, gpus=8, gbit=math.inf, compute=0.1, hosts=1)
-CLUSTERS = {
-    "gpt2": [
-        Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1),
-        Cluster(RTX_4090, gpus=8, gbit=10, compute=0.1),
-        Cluster(H100, gpus=8, gbit=100, compute=0.05),
-        Cluster(RTX_4090, gpus=2, gbit=10, compute=0.1, hosts=4),
-        ONE_HOST,
-    ],
-    "resnet50": [Cluster(RTX_4090, gpus=1, gbit=10, compute=0.1)],
-    "llama1b": [
-        Cluster(A100, gpus=4, gbit=10, compute=0.5),
-        Cluster(H100, gpus=8, gbit=25, compute=0.2),
-        Cluster(H100, gpus=8, gbit=1, compute=0.2, latency=LONG_LATENCY),
-    ],
-    "llama8b": [Cluster(H100, gpus=8, gbit=25, compute=1.3)],
-}
-"""The clusters of each model."""
-
-
-def clusters_of(case: Case, uses_gloo: bool) -> list[Cluster]:
-    """Return the clusters that a case's recording can estimate: with the same transport, and at least as many GPUs."""
-    method = METHODS[case.method]
-    ignores_latency = not method.spec or method.transport != "auto" or (uses_gloo and not case.has_long_link)
-    return [
-        cluster
-        for cluster in CLUSTERS[case.model]
-        if cluster.gpus == case.gpus or (cluster.gpus > case.gpus and (case.gpus > 1 or not method.spec))
-        if cluster.hosts == case.hosts or case.method in BASELINES  # A baseline makes the same calls on any cluster.
-        if ignores_latency or case.has_long_link == (cluster.latency == LONG_LATENCY)
-    ]

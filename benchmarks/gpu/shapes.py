@@ -1,25 +1,13 @@
 """The shapes, roles and dtypes of the parameters of four real models."""
 
-import math
 from typing import NamedTuple
 
-from relaxc.plan.parameters import Parameter
 from relaxc.predict.traffic import gpt2_parameters
-
-CONVOLUTION_WORK = 1_000_000
-"""ResNet's convolutions take about equally long, since the larger ones get smaller images."""
 
 
 class Weight(NamedTuple):
     shape: tuple[int, ...]
     roles: tuple[str, ...] = ()
-
-    @property
-    def work(self) -> int:
-        """The relative time of the weight's layer."""
-        if "embedding" in self.roles or len(self.shape) < 2:
-            return 0
-        return CONVOLUTION_WORK if len(self.shape) == 4 else math.prod(self.shape)
 
 
 Blocks = list[list[Weight]]
@@ -50,9 +38,3 @@ MODELS = {
     "llama1b": (llama(16, 2048, 512, 8192, is_tied=True), "f32"),
     "llama8b": (llama(32, 4096, 1024, 14336, is_tied=False), "bf16"),
 }
-
-
-def parameters_of(model: str) -> list[Parameter]:
-    blocks, dtype = MODELS[model]
-    weights = [weight for block in blocks for weight in block]
-    return [Parameter(n, str(n), each.shape, dtype, roles=each.roles) for n, each in enumerate(weights)]

@@ -6,8 +6,8 @@ import gpu
 import pytest
 
 from benchmarks.gpu.cases import Case
+from benchmarks.gpu.counts import count
 from benchmarks.gpu.record.training import record
-from benchmarks.gpu.replay.counts import count
 
 pytestmark = [gpu.only_mock_gpu, pytest.mark.mock_nccl]
 

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import gpu
 
-from benchmarks.gpu.recording import ALL
 from relaxc.build import native
 from relaxc.plan.enums import ActionKind
 
@@ -17,7 +16,6 @@ class Send(NamedTuple):
 
     peer: int | None
     bytes: int
-    phase: int
 
 
 class NotingChannel:
@@ -38,9 +36,9 @@ class NotingPiece:
         self.bucket = bucket
         staging = rest[3] if len(rest) > 3 else ()  # It has the size of a buffer that has no memory yet.
         sizes = [size for _, size in staging] or [buffer.nbytes for buffer in buffers]
-        self.sends = [Send(a.peer, sizes[a.buffer], n) for n, phase in enumerate(phases) for a in phase if a.is_send]
+        self.sends = [Send(a.peer, sizes[a.buffer]) for phase in phases for a in phase if a.is_send]
         if "sum" in named:  # Each of two hosts sends half of the values twice.
-            self.sends = [Send(None, named["sum"].nbytes // 2, phase) for phase in range(2)]
+            self.sends = [Send(None, named["sum"].nbytes // 2)] * 2
 
 
 class NotingEngine:
@@ -72,31 +70,27 @@ class NotingEngine:
         super().mark_ready(exchange, bucket)
 
     def wait(self, exchange: object, bucket: int = -1) -> None:
-        with self._blocking(id(exchange), bucket):
+        with self._blocking():
             super().wait(exchange, bucket)
 
     def wait_reusable(self, exchange: object) -> None:
-        with self._blocking(id(exchange), ALL):
+        with self._blocking():
             super().wait_reusable(exchange)
 
     def drain(self) -> None:
-        with self._blocking(ALL, ALL):
+        with self._blocking():
             super().drain()
 
     def _note_send(self, exchange: object, bucket: int) -> None:
         if sends := self._sends[id(exchange)].get(bucket):
-            over_link = [send for send in sends if send.peer not in self._local]
-            link, total = (sum(send.bytes for send in each) for each in (over_link, sends))
-            phases = len({send.phase for send in over_link})
-            gpu.note(f"gloo_send {id(exchange)} {bucket} {link} {total - link} {phases}")
+            link = sum(send.bytes for send in sends if send.peer not in self._local)
+            gpu.note(f"gloo_send {link} {sum(send.bytes for send in sends) - link}")
 
     @contextmanager
-    def _blocking(self, exchange: object, bucket: object) -> Iterator[None]:
+    def _blocking(self) -> Iterator[None]:
         gpu.note("blocks")
         yield
         gpu.note("goes_on")
-        if self._is_gloo:
-            gpu.note(f"gloo_wait {exchange} {bucket}")
 
 
 def note_engines() -> None:

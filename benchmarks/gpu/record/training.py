@@ -20,7 +20,7 @@ from benchmarks.gpu.cases import LONG_LATENCY, METHODS, MIN_STEPS, Case
 from benchmarks.gpu.record.engine_notes import note_engines
 from benchmarks.gpu.record.models import Model
 from benchmarks.gpu.record.wrappers import WRAPPERS
-from benchmarks.gpu.recording import Recording, kernels_of
+from benchmarks.gpu.recording import Recording
 from relaxc.attach.plan import open_plan
 from relaxc.autotune.check import CheckedWorker
 from relaxc.base.run_environment import ATTACH, SPEC
@@ -53,8 +53,7 @@ def record(case: Case) -> Recording:
     is_sliced = (
         plan is not None and plan.manifest.only_compresses_gradients and not method.is_sharded and case.hosts > 1
     )
-    kernels = kernels_of(plan) if plan else {}
-    return Recording(log, case.gpus, method.measured_steps, is_sliced, method.is_sharded, kernels)
+    return Recording(log, case.gpus, method.measured_steps, is_sliced, method.is_sharded)
 
 
 def train(rank: int, processes: int, case: Case, plan: Path | None) -> str:
@@ -95,10 +94,7 @@ def parameter_groups(model: Model) -> list[dict[str, object]]:
 
 def step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, zero: torch.Tensor) -> None:
     gpu.note("step")
-    loss = model(zero)
-    gpu.note("backward")
-    loss.backward(zero)
-    gpu.note("optimizer")
+    model(zero).backward(zero)
     optimizer.step()
     optimizer.zero_grad()
 

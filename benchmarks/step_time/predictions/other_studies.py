@@ -5,10 +5,6 @@ from functools import partial
 from typing import NamedTuple
 
 from benchmarks.end_to_end.baselines import settings as baselines
-from benchmarks.gpu.cases import CLUSTERS
-from benchmarks.gpu.replay.rates import Cluster
-from benchmarks.gpu.shapes import parameters_of
-from benchmarks.gpu.step_tables import best_estimate, title
 from benchmarks.papers.bagua import settings as bagua
 from benchmarks.papers.bagua.models import timed_model
 from benchmarks.support.results import Results, Row
@@ -16,7 +12,6 @@ from benchmarks.support.timing import rounded
 from relaxc.model.parameters import read_parameters
 from relaxc.model.profile import estimated_profile
 from relaxc.predict.efficiency import DDP
-from relaxc.predict.network import network_from_rates
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, predict_plan
 from relaxc.predict.traffic import gpt2_parameters
@@ -49,23 +44,9 @@ def emulated_gpu_steps() -> Iterator[SavedSteps]:
         yield SavedSteps(network.key, target, seconds)
 
 
-def replay_estimates(model: str, cluster: Cluster) -> SavedSteps:
-    """Return the estimates of benchmarks/gpu/. The prediction uses only the card's bus bandwidth."""
-    profile = estimated_profile(parameters_of(model), best_estimate(model, "alone", cluster)["step"] / 1000, "cuda")
-    network = network_from_rates(1e9 * cluster.gbit, cluster.latency, cluster.gpus, inner=8 * cluster.card.bus)
-    estimates = {spec: best_estimate(model, "ddp" if spec == DDP else spec, cluster) for spec in (DDP, *RECOMMENDED)}
-    seconds = {spec: rounded(each["step"] / 1000) for spec, each in estimates.items() if each}
-    return SavedSteps(title(model, cluster), Target(profile, network, cluster.hosts * cluster.gpus), seconds)
-
-
-def replayed_steps() -> Iterator[SavedSteps]:
-    return (replay_estimates(model, cluster) for model, clusters in CLUSTERS.items() for cluster in clusters)
-
-
 STUDIES = {
     "measured: BAGUA's study": bagua_steps,
     "measured: GPT-2 on emulated GPUs": emulated_gpu_steps,
-    "estimated by the GPU replay": replayed_steps,
 }
 
 
