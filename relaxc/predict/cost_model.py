@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from relaxc.model.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import Efficiency, for_workers
-from relaxc.predict.host_rates import GLOO_RATE, PCIE_RATE
+from relaxc.predict.host_rates import GLOO_RATE, GPU_KERNEL_SECONDS, GPU_LOCAL_STEP_SECONDS, PCIE_RATE
 
 TOLERANCE = 0.03
 """Two times that differ by at most this fraction count as equal."""
@@ -28,11 +28,6 @@ CPU_KERNEL_SECONDS = 5.3e-9
 """The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
 average the owner's chunk, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns. The scales of
 `equilibrate` add 0.3 ns, with their share of the steps that measure the norms."""
-GPU_KERNEL_SECONDS = 5.5e-11
-"""The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
-their instructions, about 900 for each element, and not by memory bandwidth. The scales add a tenth."""
-GPU_LOCAL_STEP_SECONDS = 1e-10
-"""The estimated seconds per element of a local step on a GPU. Its kernels read and write the weights and states."""
 
 
 class Candidate(NamedTuple):

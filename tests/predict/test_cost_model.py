@@ -70,7 +70,8 @@ def test_a_coarser_plan_must_be_clearly_faster(times: tuple[float, ...], wanted:
 
 
 @pytest.mark.parametrize(
-    ("device", "rate", "has_plan"), [("cpu", 1e9, True), ("cpu", 10e9, False), ("cuda", 10e9, True)]
+    ("device", "rate", "has_plan"),
+    [("cpu", 1e9, True), ("cpu", 10e9, False), ("cuda", 10e9, True), ("cuda", 200e9, True)],
 )
 def test_a_link_gets_no_plan_whose_kernels_cost_more_than_it_saves(
     monkeypatch: pytest.MonkeyPatch, device: str, rate: float, has_plan: bool

@@ -21,6 +21,7 @@ from relaxc.plan.routes import Kernel
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, pipeline_depth, window_bytes
 from relaxc.plan.schedule.transfers import Action, Piece, TransferSchedule
+from relaxc.predict.host_rates import GPU_FITTED_SLOWDOWN, GPU_LAUNCH_SECONDS, GPU_MEMORY_RATE
 from relaxc.predict.network import LinearCost, Network, SharedLinks, all_reduce_cost, ring_utilization, shared_links
 from relaxc.predict.simulator.matrix_costs import CPU_MATRICES, GPU_MATRICES, MatrixCosts
 from relaxc.predict.simulator.timeline import Activity
@@ -158,8 +159,13 @@ class Processor:
 
 CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES, fitted_slowdown=6)
 """The rates of a slow core. To measure another, run processor_time and codec_speed of benchmarks/step_time/."""
-GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES, fitted_slowdown=2)
-"""The rates are estimates for a recent card. Messages cost the card no time."""
+GPU = Processor(
+    LinearCost(GPU_LAUNCH_SECONDS, 1 / GPU_MEMORY_RATE),
+    LinearCost(0.0, 0.0),
+    GPU_MATRICES,
+    fitted_slowdown=GPU_FITTED_SLOWDOWN,
+)
+"""Messages cost a card no time."""
 
 
 def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:

@@ -9,6 +9,7 @@ from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.matrix_batches import CHOLESKY_PASSES, THIN_RATIO, batches_of, is_batched
+from relaxc.predict import host_rates
 
 
 @dataclass(frozen=True)
@@ -77,10 +78,9 @@ CPU_MATRICES = MatrixCosts(
 )
 """The rates are fitted to the processor time of one x86 core, for matrices of up to 768 x 3072 elements."""
 GPU_MATRICES = MatrixCosts(
-    OperationCost(20e-6, 4 / 600e9),
-    OperationCost(7e-6, 1 / 15e12),
-    OperationCost(500e-6, 1 / 200e9),
-    OperationCost(5e-3, 1 / 200e9),
-    OperationCost(600e-6, 1 / 1.5e12),
+    OperationCost(host_rates.GPU_OPERATOR_SECONDS, 4 / host_rates.GPU_MEMORY_RATE),
+    OperationCost(host_rates.GPU_LAUNCH_SECONDS, 1 / host_rates.GPU_PRODUCT_FLOPS),
+    OperationCost(host_rates.GPU_QR_SECONDS, 1 / host_rates.GPU_DECOMPOSITION_FLOPS),
+    OperationCost(host_rates.GPU_SVD_SECONDS, 1 / host_rates.GPU_DECOMPOSITION_FLOPS),
+    OperationCost(host_rates.GPU_CHOLESKY_SECONDS, 1 / host_rates.GPU_CHOLESKY_FLOPS),
 )
-"""The rates are estimates for a recent card without TF32. A decomposition uses only a small part of a card."""
