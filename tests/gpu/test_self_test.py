@@ -25,6 +25,7 @@ from relaxc.worker.setup.kernel_loading import KernelFiles
 
 SHAPES = {"a": (9, 37), "b": (1,)}
 SPEC = "relax gradients { compress = 8bit }"
+WITH_SCALES = "relax gradients {{ compress = minmax(4, block = {block}), equilibrate = 32 }}"
 INVALID_IMAGE, OUT_OF_RESOURCES = 200, 701
 """Values of CUresult."""
 
@@ -104,7 +105,7 @@ def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
     assert launches == kernels or not gpu.IS_MOCK
 
 
-@pytest.mark.parametrize("spec", ["two_bits", "relax gradients { compress = minmax(4, block = 32), equilibrate = 32 }"])
+@pytest.mark.parametrize("spec", ["two_bits", WITH_SCALES.format(block=32), WITH_SCALES.format(block=16384)])
 def test_each_kernel_that_does_nothing_in_whole_blocks_is_refused(spec: str, tmp_path: Path) -> None:
     plan = relaxc.compile(spec)
     source = Path(shutil.copytree(plan.folder, tmp_path / "plan")) / CUDA_SOURCE

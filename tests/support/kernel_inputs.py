@@ -39,13 +39,15 @@ SPECIAL = ("normal", "nan", "inf", "denormal")
 STACKS = (
     (Stack(40, 17, 8), 8),  # a multiple of 8 columns: a block spans many matrices
     (Stack(1, 12, 768), 520),  # this segment has twice as many blocks
-    (Stack(1, 1, 512), 1024),  # the scales repeat, as they do for a parameter that gets none
+    (Stack(1, 600, 8), 0),
+    (Stack(1, 512, 512), 3 * 512 * 512 + 1024),  # the scales repeat, as they do for a parameter that gets none
     (Stack(1, 2, 4096), 0),
     (Stack(2, 2, 4104), 2 * 4104 - 504),  # a block spans two matrices
     (Stack(1, 2, 20000), 8),  # a block lies within a row
+    (Stack(1, 33000, 65544), 2**31 - 4096),  # the last positions with 31 bits
     (Stack(1, 70000, 65544), 69998 * 65544 - 1000),  # the position is beyond 2^32
-    (Stack(2, 45, 100), 2204),  # a multiple of 4 only
-    (Stack(2, 1, 4092), 4088),
+    (Stack(3, 45, 100), 2 * 4500 + 404),  # a multiple of 4 only; the block ends with the third matrix
+    (Stack(1, 3, 4092), 4088),
     (Stack(1, 2, 20004), 19700),
     (Stack(1, 70, 64), 3),  # the segment begins within a run
     (Stack(2, 30, 97), 0),  # odd
