@@ -19,8 +19,9 @@ iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, becaus
 
 
 class GradientGuard:
-    """Replaces NaN and Inf by zeros before the plan or the optimizer reads them, and a huge gradient as a whole.
+    """Replaces a non-finite or huge gradient by zeros before the plan or the optimizer reads it.
 
+    Its finite elements go too. They may be a spike, which the loop can't skip since it never sees the NaN.
     With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
 
@@ -31,8 +32,6 @@ class GradientGuard:
         """For each gradient since the last call of `is_healthy`, whether it was finite."""
         self._faults = 0
         self._had_fault = False
-        self._has_replaced = False
-        """Whether a gradient has been bad. Only then does a GPU spend further kernels to keep the finite elements."""
 
     def connect(self, connection: Connection, name: str) -> None:
         """Use the engines of a new view. `name` is this worker's name in the log."""
@@ -47,7 +46,7 @@ class GradientGuard:
         return self._scaler is not None and self._scaler.is_enabled() and self._gradients.scale >= 1
 
     def check_gradient(self, parameter: torch.Tensor) -> None:
-        """Replace the bad values of `.grad`, without waiting for the GPU. Runs before the plan gets it."""
+        """Zero `.grad` if it is bad, without waiting for the GPU. Runs before the plan gets it."""
         if parameter.grad is None or not is_plain(gradient := local_shard(parameter.grad).detach()):
             return
         is_bounded = _is_bounded(gradient)
@@ -55,8 +54,6 @@ class GradientGuard:
             return
         self._flags.append(is_bounded)
         if not self._scaler_skips:
-            if gradient.is_cpu or self._has_replaced:
-                is_bounded = _is_bounded(gradient.nan_to_num_(0, 0, 0))
             gradient.masked_fill_(~is_bounded, 0)
 
     def is_healthy(self, has_stepped: bool) -> bool:
@@ -71,7 +68,6 @@ class GradientGuard:
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
-                self._has_replaced = True
                 self._count_faults(1)
         if has_stepped and self._may_send() and not self.values.weights_are_finite():
             return self._request_state_transfer()

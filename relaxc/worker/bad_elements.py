@@ -13,8 +13,8 @@ from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 LARGEST_ELEMENT = 2.0**64
 """The square of an element of this size overflows in f32."""
-LARGEST_REST = 1e9
-"""If the other elements have a larger norm, the whole batch was a spike, which a loop that skips must not apply."""
+LARGEST_GROWTH = 10
+"""If the norm of the other elements grows by more, the batch was a spike, which a loop that skips must not apply."""
 KINDS = (-1.0, 1.0, -math.inf, math.inf, math.nan)
 """The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others."""
 
@@ -44,10 +44,13 @@ def kind_of(value: float) -> int:
     return KINDS.index(math.nan) if math.isnan(value) else 2 * math.isinf(value) + (value > 0)
 
 
-def remove_bad_elements(gradients: Gradients) -> BadElement | None:
-    """If the norm isn't finite, set the bad elements to zero and return the worst one. This waits for the device."""
-    if _norm(gradients.values(), 2).isfinite():
-        return None
+def remove_bad_elements(gradients: Gradients, limit: float) -> tuple[BadElement | None, float]:
+    """If the norm isn't finite, set the bad elements to zero, or all if the others reach `limit`.
+
+    Returns the worst element, and the next limit. This waits for the device.
+    """
+    if math.isfinite(norm := float(_norm(gradients.values(), 2))):
+        return None, LARGEST_GROWTH * norm or limit
     peaks = torch.stack([gradient.abs().max() for gradient in gradients.values()])
     parameter = list(gradients)[peaks.argmax()]  # NaN counts as the largest.
     element = int(gradients[parameter].abs().argmax())
@@ -55,10 +58,11 @@ def remove_bad_elements(gradients: Gradients) -> BadElement | None:
     for gradient, peak in zip(gradients.values(), peaks.tolist(), strict=True):
         if not peak < LARGEST_ELEMENT:
             gradient.masked_fill_(~(gradient.abs() < LARGEST_ELEMENT), 0)
-    if not _norm(gradients.values(), 2) < LARGEST_REST:
-        for gradient in gradients.values():
-            gradient.zero_()
-    return worst
+    if (norm := float(_norm(gradients.values(), 2))) < limit:
+        return worst, LARGEST_GROWTH * norm or limit
+    for gradient in gradients.values():
+        gradient.zero_()
+    return worst, limit
 
 
 def zero_unless_finite(gradients: Gradients) -> torch.Tensor:

@@ -3,6 +3,7 @@
 import math
 import random
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import cache
 from typing import NamedTuple
 from unittest.mock import Mock, patch
@@ -47,9 +48,22 @@ class Damage(NamedTuple):
     places: list[int]
     steps: range | list[int]
     ranks: tuple[int, ...]
+    spike: float = 1
+    """The factor of all other elements in these steps."""
+
+
+def drawn_spike(seed: int) -> Damage:
+    """Return corrupt batches for a loop that skips them: single ones, or a series that may begin with the run."""
+    draw = random.Random(seed)
+    steps = [draw.sample(range(LAST_RARE_STEP), 4), range(draw.choice([0, 4]), 8)][seed % 2]
+    value, name, ranks = draw.choice(KINDS["skip"]), draw.choice(list(SIZES)), draw.choice([(0,), (1,), (0, 1)])
+    return Damage("skip", value, name, draw.sample(range(50), 2), steps, ranks, 10 ** draw.uniform(2, 8))
 
 
 def drawn(seed: int) -> Damage:
+    """Return the damage of a seed. Negative seeds have spikes."""
+    if seed < 0:
+        return drawn_spike(seed)
     draw, repair = random.Random(seed), list(KINDS)[seed % len(KINDS)]
     value, name = draw.choice(KINDS[repair]), draw.choice(["matrix", "matrix", "vector"])
     size, block = SIZES[name], BLOCK * draw.randrange(2)
@@ -85,6 +99,7 @@ def train(rank: int, spec: str | None, damage: Damage, prepare: Callable = id) -
     for step in range(STEPS):
         given = {name: p.detach() - targets[name] for name, p in module.named_parameters()}
         if rank in damage.ranks and step in damage.steps:
+            given = {name: gradient * damage.spike for name, gradient in given.items()}
             given[damage.name].view(-1)[damage.places] = damage.value
         model(given).backward()
         if not (is_used := is_repaired(module, damage.repair)):
@@ -118,7 +133,7 @@ def compare_with_ddp(rank: int, _workers: int, spec: str, seeds: range) -> None:
     "family", [f if f in ("compressed", "local") else pytest.param(f, marks=pytest.mark.slow) for f in SPECS]
 )
 def test_the_other_elements_train_as_with_ddp(pool: Pool, family: str) -> None:
-    pool.run(compare_with_ddp, 2, SPECS[family], range(short_or_full(4, 12)))
+    pool.run(compare_with_ddp, 2, SPECS[family], range(-short_or_full(2, 6), short_or_full(4, 12)))
 
 
 def with_scaler(rank: int, _workers: int, spec: str) -> list[float]:
@@ -163,6 +178,48 @@ def test_a_loop_that_skips_applies_no_part_of_a_spike(pool: Pool, scale: float) 
     assert max(pool.run(with_spike, 2, scale)) < 1
 
 
+def with_corrupt_records(rank: int, _workers: int, loop: str) -> float:
+    """Return the largest weight after 40 batches in which rank 1 has one missing target and one huge target."""
+    model = loops.mlp()
+    optimizer = loops.sgd(model, lr=0.01)
+    with same_members(2) if loop == "elastic" else nullcontext() as membership:
+        relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer, membership=membership)
+        for step in range(45):
+            inputs, targets = loops.batch(rank, step)
+            if rank == 1 and step >= 5:
+                targets[0, :2] = torch.tensor([math.nan, -9999])
+            loops.loss(model, (inputs, targets)).backward()
+            if not (is_used := is_repaired(model, "skip")):
+                optimizer.zero_grad()
+            if is_used or loop == "steps without gradients":
+                optimizer.step()
+            optimizer.zero_grad()
+        relaxed.detach()
+    return max(float(weight.abs().max()) for weight in loops.weights(model))
+
+
+@pytest.mark.parametrize("loop", ["makes no step", "steps without gradients", "elastic"])
+def test_a_long_series_of_corrupt_records_does_not_reach_the_weights(pool: Pool, loop: str) -> None:
+    assert max(pool.run(with_corrupt_records, 2, loop)) < 1
+
+
+def with_large_gradients(_rank: int, _workers: int) -> float:
+    """Return a weight of a loop that repairs a NaN in each step, and whose other gradients are large from the start."""
+    model = Weights(vector=torch.zeros(2))
+    relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer := torch.optim.SGD(model.parameters(), 1e-4))
+    for _ in range(STEPS):
+        model({"vector": torch.tensor([math.nan, 1e4]) * (model.vector.detach() - 1)}).backward()
+        is_repaired(model, "nan_to_num")
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return model.vector[1].item()
+
+
+def test_a_loop_that_repairs_each_step_trains_with_gradients_of_any_size(pool: Pool) -> None:
+    assert pool.run(with_large_gradients, 2) == pytest.approx([1, 1])
+
+
 def as_on_a_gpu(relaxed: relaxc.AttachedPlan) -> None:
     """Let the worker check its gradients as it does where a look at them would wait for the device."""
     (skips,) = relaxed._worker._shared_skips._by_index.values()
@@ -171,7 +228,7 @@ def as_on_a_gpu(relaxed: relaxc.AttachedPlan) -> None:
 
 
 def without_waits(rank: int, _workers: int) -> None:
-    for seed in range(4):
+    for seed in range(-2, 4):
         damage = drawn(seed)
         errors, skipped = train(rank, "late_updates", damage, as_on_a_gpu)
         assert errors.max() < 0.3 and skipped == with_ddp(rank, seed)[1], seed
@@ -192,17 +249,3 @@ def count_warnings(rank: int, _workers: int) -> int:
 
 def test_a_nan_in_each_step_is_logged_once(pool: Pool) -> None:
     assert pool.run(count_warnings, 2) == [2, 0]
-
-
-def as_member(_rank: int, workers: int) -> list[float]:
-    model = Weights(vector=torch.zeros(3))
-    with same_members(workers) as membership:
-        relaxed = loops.plan(FAMILIES["exact"]).attach(model, optimizer := loops.sgd(model), membership=membership)
-        model({"vector": torch.tensor([math.nan, 1, -math.inf])}).backward()
-        optimizer.step()
-        relaxed.detach()
-    return model.vector.grad.tolist()
-
-
-def test_a_member_of_an_elastic_run_keeps_the_finite_elements(pool: Pool) -> None:
-    assert pool.run(as_member, 2) == [[0, 1, 0]] * 2
