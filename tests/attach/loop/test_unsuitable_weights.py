@@ -1,11 +1,13 @@
-"""A spec that writes weights refuses parameters that share memory, and large constants that it would quantize."""
+"""A spec that writes weights refuses parameters that share memory, and infinite constants that it would quantize."""
 
+import copy
 import math
 
 import loops
 import pytest
 import torch
 from families import FAMILIES
+from log_lines import logged, warned
 from pool import Pool
 from torch import nn
 from weak_rows import Weights
@@ -49,43 +51,65 @@ def test_parameters_that_share_memory(pool: Pool, spec: str, start: int, is_refu
     pool.run(with_views, 2, spec, start, is_refused)
 
 
-def with_constants(_rank: int, _workers: int, spec: str, score: float, decay: float, is_refused: bool) -> None:
-    """A fifth of a table gets the score after attach, as from a checkpoint. All elements of `offsets` are large."""
+def with_constants(_rank: int, _workers: int, spec: str, score: float, outcome: str) -> None:
+    """A fifth of a table gets the score after attach, as from a checkpoint."""
     torch.manual_seed(0)
-    model = Weights(transitions=torch.randn(20, 20) / 10, offsets=1e5 * torch.randn(400))
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=decay)
+    model = Weights(transitions=torch.randn(20, 20) / 10, offsets=torch.randn(400))
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.1)
     relaxed = loops.plan(spec).attach(model, optimizer)
     model.load_state_dict({"transitions": model.transitions.index_fill(1, torch.arange(4), score)}, strict=False)
-    if is_refused:
+    problem = f"transitions has elements as large as {-score:g}"
+    if outcome == "error":
         message = loops.refused("RX0430", lambda: train(model, optimizer))
-        assert f"transitions has elements as large as {-score:g}" in message and "buffer" in message
-        assert not optimizer.state
+        assert problem in message and "buffer" in message and not optimizer.state
     else:
-        train(model, optimizer)
+        with warned() as lines:
+            train(model, optimizer)
+        assert sum(problem in line and "buffer" in line for line in lines) == (outcome == "warning"), lines
         assert model.transitions[:, 4:].isfinite().all()
     relaxed.detach()
 
 
 @pytest.mark.parametrize(
-    ("spec", "score", "decay", "is_refused"),
+    ("spec", "score", "outcome"),
     [
-        ("late_updates", -1e4, 0.01, True),
-        ("late_updates", -1e3, 0.01, False),
-        ("late_updates", -1e30, 0.01, True),
-        ("late_updates", -1e30, 0, False),
-        ("late_updates", -math.inf, 0, True),
-        ("two_bits", -1e9, 0.01, False),
-        (FAMILIES["local"], -1e9, 0.01, False),
-        pytest.param("late_signs", -1e3, 0.01, True, marks=slow),
-        pytest.param("late_signs", -100, 0.01, False, marks=slow),
-        pytest.param(FAMILIES["streaming"], -1e4, 0.01, True, marks=slow),
-        pytest.param(FAMILIES["diloco"], -1e9, 0.01, False, marks=slow),
-        pytest.param(FAMILIES["gossip"], -100, 0, True, marks=slow),
-        pytest.param("relax gradients { compress = 4bit, delay = 1 }", -1e9, 0.01, False, marks=slow),
+        ("late_updates", -1e3, ""),
+        ("late_updates", -1e4, "warning"),
+        ("late_updates", -1e30, "warning"),
+        ("late_updates", -math.inf, "error"),
+        ("two_bits", -1e9, ""),
+        (FAMILIES["local"], -1e9, ""),
+        pytest.param("late_signs", -66, "", marks=slow),
+        pytest.param(FAMILIES["streaming"], -1e4, "warning", marks=slow),
+        pytest.param(FAMILIES["diloco"], -1e9, "", marks=slow),
+        pytest.param(FAMILIES["gossip"], -66, "", marks=slow),
+        pytest.param(FAMILIES["gossip"], -math.inf, "error", marks=slow),
+        pytest.param("relax gradients { compress = 4bit, delay = 1 }", -1e9, "", marks=slow),
     ],
 )
-def test_large_constants(pool: Pool, spec: str, score: float, decay: float, is_refused: bool) -> None:
-    pool.run(with_constants, 2, spec, score, decay, is_refused)
+def test_large_constants(pool: Pool, spec: str, score: float, outcome: str) -> None:
+    pool.run(with_constants, 2, spec, score, outcome)
+
+
+def resume_with_large_biases(_rank: int, _workers: int, size: float) -> list[str]:
+    """As in Pythia's attention, a few biases are far larger than the others."""
+    saved: list[dict] = []
+    for _ in range(2):
+        model = Weights(bias=torch.full((64,), 0.001).index_fill(0, torch.arange(16), size))
+        objects = model, torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.1)
+        for item, state in zip(objects, saved, strict=False):
+            item.load_state_dict(state)
+        with logged() as lines:
+            relaxed = loops.plan("late_signs").attach(*objects)
+            train(*objects)
+        saved = copy.deepcopy([item.state_dict() for item in objects])
+        relaxed.detach()
+    return lines
+
+
+@pytest.mark.parametrize("size", [66, 1e4])
+def test_a_checkpoint_with_large_weights_resumes(pool: Pool, size: float) -> None:
+    assert "step 2: the plan resumes from each rank's own state" in pool.run(resume_with_large_biases, 2, size)[0]
 
 
 def with_ordinary_weights(_rank: int, _workers: int, spec: str) -> None:
