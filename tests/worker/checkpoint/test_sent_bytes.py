@@ -8,6 +8,7 @@ import loops
 import pytest
 import torch
 from cases import pairs, some_of
+from checkpoint_guide import recipe_with
 from families import FAMILIES
 from pool import Pool
 from pretended_hosts import on_host
@@ -32,7 +33,8 @@ class Script:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4)
         for action in order.split():
             if action == "wrap":
-                self.attached = self.called = relaxc.DistributedDataParallel(self.model, spec=loops.plan(spec))
+                wrapper = relaxc.DistributedDataParallel(self.model, spec=loops.plan(spec), init_sync=not saved)
+                self.attached = self.called = wrapper
             elif action == "attach":
                 self.attached = loops.plan(spec).attach(self.model, self.optimizer)
             elif saved:
@@ -79,6 +81,28 @@ def test_the_file_of_its_lowest_rank_serves_a_whole_host(pool: Pool, family: str
     assert family == "gossip" or max(sent) < MODEL_BYTES * 0.3
 
 
+def with_the_recipe(rank: int, _workers: int, folder: Path) -> int:
+    """Train twice with the guide's recipe, and return the bytes of the second start."""
+    expected = Script("late_signs", "wrap")
+    expected.train(rank, 0, END)
+    expected.attached.detach()
+    for first, end in (0, SAVED), (SAVED, END):
+        script, file, before = Script("late_signs", ""), folder / f"{rank}.pt", written_bytes()
+        names = {"torch": torch, "relaxc": relaxc, "checkpoint": file, "spec": loops.plan("late_signs")} | vars(script)
+        exec(recipe_with("init_sync=not resumes"), names)
+        script.called = names["model"]
+        script.called(loops.batch(rank, 0)[0])
+        sent, weights = written_bytes() - before, script.train(rank, first, end)
+        torch.save(script.checkpoint(), file)
+        script.called.detach()
+    loops.same(weights, loops.weights(expected.model))
+    return sent
+
+
+def test_the_recipe_of_the_guide_resumes_exactly_and_sends_no_weights(pool: Pool, tmp_path: Path) -> None:
+    assert max(pool.run(with_the_recipe, 2, tmp_path)) < MODEL_BYTES * 0.1
+
+
 def restart(rank: int, workers: int, order: str, spec: str) -> None:
     script = Script(SPECS["diloco"], order)
     script.train(rank, 0, SAVED)
@@ -106,15 +130,16 @@ def wrap(rank: int, workers: int, start: str) -> None:
         nn.init.normal_(model[0].weight[-1], std=0.01)
     elif start == "only rank 0 has loaded" and rank:
         nn.utils.vector_to_parameters(torch.zeros(1000), model.parameters())
-    elif start == "replicas":
-        for weight in model.parameters():
-            weight.data *= 1 + rank / 100
-    spec = loops.plan(SPECS["compressed" if start == "replicas" else "diloco"])
+    elif start == "only rank 0 has the fine-tuned model" and rank == 0:
+        loops.step(model, loops.sgd(model), rank, 0)
+    spec = loops.plan(SPECS["diloco"])
     expected = loops.everywhere(loops.weights(model), workers)[0]
     loops.same(loops.weights(relaxc.DistributedDataParallel(model, spec=spec)), expected)
 
 
-@pytest.mark.parametrize("start", ["random", "new head", "new row", "only rank 0 has loaded", "replicas"])
+@pytest.mark.parametrize(
+    "start", ["random", "new head", "new row", "only rank 0 has loaded", "only rank 0 has the fine-tuned model"]
+)
 def test_a_script_may_copy_the_initial_weights_right_after_wrapping(pool: Pool, start: str) -> None:
     pool.run(wrap, 2, start)
 

@@ -12,11 +12,15 @@ import torch.distributed as dist
 
 STEPS, SAVED, ROWS = 12, 6, 2
 rank, per_host = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]) // 2
-host, results, recipe = rank // per_host, Path.cwd(), {}
+host, results = rank // per_host, Path.cwd()
 os.environ.update(RELAXC_HOST=str(host), GROUP_RANK=str(host), LOCAL_RANK=str(rank % per_host))
 os.environ.update(LOCAL_WORLD_SIZE=str(per_host))
-exec(os.environ.get("RECIPE", ""), recipe)
 tokens = torch.randint(64, (SAVED * ROWS * 2 * per_host, 8), generator=torch.Generator().manual_seed(0))
+
+
+def after_recipe(**names):
+    exec(os.environ.get("RECIPE", ""), names)
+    return names
 
 
 def written_bytes():
@@ -45,23 +49,23 @@ def with_lightning(resumes, marks):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), lr=1e-4)
 
-    def fit(epochs, folder, **options):
-
+    def fit(epochs, folder, checkpoint=None):
         callback = ModelCheckpoint()
         callback.dirpath = folder  # The constructor would make it absolute, and so the same folder for both hosts.
         trainer = lightning.Trainer(
             accelerator="cpu", devices=per_host, num_nodes=2, max_epochs=epochs, enable_progress_bar=False, logger=False,
-            strategy=recipe["SaveOnEachHost"]() if "SaveOnEachHost" in recipe else "ddp", callbacks=[callback],
+            strategy=after_recipe(checkpoint=checkpoint).get("strategy", "ddp"), callbacks=[callback],
             enable_model_summary=False, use_distributed_sampler=False,
         )  # fmt: skip
         torch.manual_seed(0)
-        trainer.fit(module := Module(), torch.utils.data.DataLoader(tokens[rank :: 2 * per_host], ROWS), **options)
+        loader = torch.utils.data.DataLoader(tokens[rank :: 2 * per_host], ROWS)
+        trainer.fit(module := Module(), loader, ckpt_path=checkpoint)
         return module
 
     if not resumes:
         fit(1, "saved")
         return fit(2, "whole")
-    return fit(2, "saved", ckpt_path=next(Path("saved").glob("*.ckpt"), None))
+    return fit(2, "saved", next(Path("saved").glob("*.ckpt"), None))
 
 
 def with_transformers(resumes, marks):
@@ -75,8 +79,9 @@ def with_transformers(resumes, marks):
         dataloader_pin_memory=False, disable_tqdm=True, report_to=[], save_on_each_node=True,
     )  # fmt: skip
     rows = [{"input_ids": row, "labels": row} for row in tokens]
-    trainer = Trainer(watch(model, marks), arguments, train_dataset=rows, callbacks=[recipe["SaveWeightsOnEachHost"]()])
-    trainer.train(resume_from_checkpoint=f"saved/checkpoint-{SAVED}" if resumes else None)
+    trainer = Trainer(watch(model, marks), arguments, train_dataset=rows)
+    after_recipe(trainer=trainer, checkpoint=(checkpoint := f"saved/checkpoint-{SAVED}" if resumes else None))
+    trainer.train(resume_from_checkpoint=checkpoint)
     return model
 
 
