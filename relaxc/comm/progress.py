@@ -15,16 +15,7 @@ FIRST_LINE, LONGEST_PAUSE = 10.0, 60.0
 SENDS_WEIGHTS = "the replicas differ, so the first one sends its weights"
 
 copied_bytes = 0.0
-"""The bytes of all blocks of `copying_weights`, for the run summary. No plan counts them."""
-
-
-@contextmanager
-def copying_weights(size: int, is_source: bool) -> Iterator[None]:
-    """Count and show a broadcast of `size` bytes of weights over a group of the script."""
-    global copied_bytes  # noqa: PLW0603 - a script may copy weights before it has a summary
-    copied_bytes += size * is_source
-    with showing_progress(SENDS_WEIGHTS, size, is_source):
-        yield
+"""The bytes that have left this host in `Replicas.copying`, for the run summary. No plan counts them."""
 
 
 @contextmanager

@@ -3,14 +3,18 @@
 These calls need no plan, so they also work while torch synchronizes the gradients.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
 
 from relaxc.base.torch_compat.distributed import default_group
+from relaxc.comm import progress
 from relaxc.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
-from relaxc.comm.progress import copying_weights
+from relaxc.comm.failure_detector import host_id
+from relaxc.plan.schedule.mean_bytes import broadcast_bytes
 
 
 class Replicas:
@@ -40,11 +44,22 @@ class Replicas:
         """Return for each of `tensors` whether it differs between the ranks."""
         return [len(set(sums)) > 1 for sums in self.gather(checksums(tensors).tolist())]
 
-    def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
-        """Replace flat tensors by their bits on `rank`."""
-        with copying_weights(sum(flat.nbytes for flat in flats), self.rank == rank), own_calls(self._group):
+    @contextmanager
+    def copying(self, tensors: Sequence[torch.Tensor]) -> Iterator[None]:
+        """Count and show the block's broadcast of `tensors` from rank 0. On one host, each rank counts as a host."""
+        (hosts,) = self.gather([crc32(host_id().encode())])
+        per_host = hosts.count(hosts[0]) if len(set(hosts)) > 1 else 1
+        has_nccl = f"{self._device.type}:nccl" in dist.get_backend_config(self._group)
+        sent = broadcast_bytes(sum(tensor.nbytes for tensor in tensors), self.size, per_host, has_nccl)
+        progress.copied_bytes += sent * (self.rank == 0)
+        with own_calls(self._group), progress.showing_progress(progress.SENDS_WEIGHTS, sent, self.rank == 0):
+            yield
+
+    def copy_from_rank_0(self, flats: Sequence[torch.Tensor]) -> None:
+        """Replace flat tensors by their bits on rank 0."""
+        with self.copying(flats):
             for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
                 raw = torch.cat([values.to(self._device) for _, values in part])
-                dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
+                dist.broadcast(raw, dist.get_global_rank(self._group, 0), self._group)
                 for (_, target), values in zip(part, torch.split(raw, [len(each) for _, each in part]), strict=True):
                     target.copy_(values)
