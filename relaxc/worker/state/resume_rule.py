@@ -61,7 +61,7 @@ class Decision(NamedTuple):
     why_anew: str
     """Why the plan starts anew from the weights. Empty if it resumes."""
     is_exact: bool
-    """Whether each rank has its own state. Otherwise the compression errors are cleared."""
+    """Whether each rank has its own state. Otherwise `for_any_worker` clears some compression errors."""
 
 
 def decide(loads: Sequence[Loaded], ranks: Ranks) -> Decision:
