@@ -1,21 +1,17 @@
 """Builds the plan for the next trial in the background, while training continues."""
 
 import socket
-import time
 
 import torch
 
 from relaxc.attach.plan import Plan
 from relaxc.autotune.builds import PlanBuild
-from relaxc.autotune.policy import LONG_WAIT
 from relaxc.autotune.times import TypicalStep
 from relaxc.base.background import SpareCores
 from relaxc.predict.cost_model import NOTABLE_FACTOR, Candidate, Estimate
 
 SLOWER_FACTOR = 3
 """The run picks a plan anew if, during a build, the wait grows or the computing time shrinks by this factor."""
-PAUSE, MOST_PAUSES = 0.5, 1200
-"""A run that waits for a build reports after each PAUSE seconds. After MOST_PAUSES, it trains on meanwhile."""
 
 
 class TrialPreparer:
@@ -35,7 +31,6 @@ class TrialPreparer:
         self._is_idle = False
         """Whether the builds get the idle priority."""
         self._builds: dict[str, PlanBuild] = {}
-        self._pauses = 0
 
     @property
     def candidate(self) -> Candidate | None:
@@ -55,7 +50,7 @@ class TrialPreparer:
         """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
         assert proposal.candidate is not None
         if self.proposal is None:  # Builds that are already running would make the cores look busy.
-            self._is_idle = self._cores.are_enough() and times.waiting <= LONG_WAIT
+            self._is_idle = self._cores.are_enough()
         self.proposal, self.times = proposal, times
         spec = proposal.candidate.spec
         self._builds = {
@@ -65,13 +60,6 @@ class TrialPreparer:
         }
         if spec not in self._builds:
             self._builds[spec] = PlanBuild(spec, self._device, dtypes, self._is_idle)
-
-    def pause(self) -> bool:
-        """Sleep while the builds go on, and return True. After MOST_PAUSES calls, return False on all processes."""
-        self._pauses += 1
-        if is_patient := self._pauses <= MOST_PAUSES:
-            time.sleep(PAUSE)
-        return is_patient
 
     def stop(self) -> None:
         """Forget the proposal, and end its build. The plans that are ready stay."""

@@ -39,6 +39,8 @@ MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""
 NEGLIGIBLE_FRACTION = 0.01
 """While a trial is prepared, a round of reports is read at once if it takes less than this fraction of a step."""
+LONG_STEP = 3.0
+"""After a first step of more seconds, the second report is read at once too, which saves one such step."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -95,9 +97,10 @@ def steps_until_report(report: StepReport, times: TypicalStep, is_preparing: boo
 def steps_until_read(last: StepReport, is_preparing: bool) -> int:
     """Return the steps from sending a report until reading the merged report, which should have arrived by then."""
     on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
-    if (times := typical_step(last.samples)) is None or (
-        is_preparing and on_idle_link < NEGLIGIBLE_FRACTION * times.step
-    ):
+    if (times := typical_step(last.samples)) is None:
+        return 0
+    is_urgent = is_preparing or (times.steps == 1 and times.step > LONG_STEP)
+    if is_urgent and on_idle_link < NEGLIGIBLE_FRACTION * times.step:
         return 0
     steps = max(on_idle_link, last.round_seconds) / times.step  # The reports may queue behind the gradients.
     return math.ceil(min(steps, MOST_STEPS))

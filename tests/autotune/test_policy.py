@@ -40,7 +40,7 @@ def proposed(policy: Policy, now: TypicalStep) -> Candidate | None:
     return estimate and estimate.candidate
 
 
-@pytest.mark.parametrize(("waiting", "steps"), [(0.5, SAMPLES), (2.0, 2), (4.0, 1)])
+@pytest.mark.parametrize(("waiting", "steps"), [(0.5, SAMPLES), (2.0, 2), (400.0, 2)])
 def test_the_longer_the_waits_the_fewer_steps_prove_them(waiting: float, steps: int) -> None:
     assert [is_communication_bound(times(waiting, steps=count)) for count in (steps - 1, steps)] == [False, True]
 

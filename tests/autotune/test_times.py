@@ -111,8 +111,9 @@ def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
         (0.01, 1e-4, False, 2),
         (0.01, 1.0, False, MOST_STEPS),
         (0.25, 0.1, False, 4),
-        (5, 1e-4, False, 1),
-        (5, 1e-4, True, 0),
+        (2, 1e-4, False, 1),
+        (2, 1e-4, True, 0),
+        (5, 1e-4, False, 0),
     ],
 )
 def test_a_report_is_read_when_it_has_probably_arrived(

@@ -1,12 +1,13 @@
 """In automatic mode, a run is torch's own until a plan pays. It tries the plan, and it can go back."""
 
 import copy
+import os
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import loops
 import msgspec
@@ -257,33 +258,38 @@ def with_long_wait(rank: int, workers: int) -> int:
     return 1 + plans.count("allreduce")
 
 
-def test_with_long_waits_one_build_leads_to_a_switch_after_two_steps(pool: Pool) -> None:
-    assert pool.run(with_long_wait, 2) == [2, 2]
+def test_with_long_waits_one_build_leads_to_a_switch_after_three_steps(pool: Pool) -> None:
+    assert pool.run(with_long_wait, 2) == [3, 3]
 
 
-def with_cold_cache(rank: int, workers: int, wait: float, pauses: int) -> tuple[int, list[str]]:
-    """The build of rank 1 ends after a number of `pauses`, and never while the run trains."""
-    build = SimpleNamespace(is_ready=rank == 0, error="", dtypes={"f32"}, plan=loops.plan("four_bits"))
-
-    def sleep(_seconds: float) -> None:
-        build.is_ready |= clock.sleep.call_count == pauses
-
-    with (
-        simulated_link("ab", wait) as link,
-        patch.multiple(preparer, create=True, time=(clock := Mock(sleep=Mock(side_effect=sleep))), MOST_PAUSES=5),
-        patch.object(preparer, "PlanBuild", return_value=build),
-    ):
+def with_one_stall(rank: int, workers: int, stalled_step: int) -> list[str]:
+    with simulated_link("ab", FAST_LINK, plans=BOTH_PLANS) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
-        return 1 + train(model, loops.sgd(model), link, 8).count("allreduce"), link.lines
+        optimizer, plans = loops.sgd(model), []
+        for link.wait, steps in ((FAST_LINK, stalled_step - 1), (4.0, 1), (FAST_LINK, 12)):
+            plans += train(model, optimizer, link, steps, len(plans))
+    return in_order(plans)
 
 
-@pytest.mark.parametrize(("wait", "pauses", "steps"), [(3.1, 4, 2), (2.9, 4, 9), (3.1, 6, 9)])
-def test_only_a_run_with_long_waits_waits_for_its_build_and_not_for_ever(
-    pool: Pool, wait: float, pauses: int, steps: int
-) -> None:
-    (of_rank_0, lines), (of_rank_1, _) = pool.run(with_cold_cache, 2, wait, pauses)
-    assert of_rank_0 == of_rank_1 == steps
-    assert sum("so the run waits for the build of four_bits" in line for line in lines) == (wait > 3)
+@pytest.mark.parametrize("stalled_step", [2, 3, 4])
+def test_one_stall_of_a_fast_link_leads_to_no_plan(pool: Pool, stalled_step: int) -> None:
+    assert pool.run(with_one_stall, 2, stalled_step) == [["allreduce"]] * 2
+
+
+def with_endless_build(rank: int, workers: int) -> None:
+    build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
+    with simulated_link("ab", 500.0) as link, patch.object(preparer, "PlanBuild", return_value=build) as start:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        assert train(model, optimizer, link, 6) == ["allreduce"] * 6 and start.called
+        if rank == 1:
+            os._exit(0)
+        with pytest.raises(RuntimeError):
+            train(model, optimizer, link, 1, 6)
+
+
+def test_a_run_trains_during_a_build_and_notices_a_rank_that_dies(pool: Pool) -> None:
+    pool.run(with_endless_build, 2, failing=1)
 
 
 def with_slow_checks(rank: int, workers: int, wrappers: int) -> list[str]:

@@ -1,22 +1,15 @@
-"""On a slow link, NCCL's sockets get a TCP keepalive, and automatic mode makes only two long steps."""
-
-from itertools import count
-from types import SimpleNamespace
-from unittest.mock import patch
+"""On a slow link, NCCL's sockets get a TCP keepalive."""
 
 import gpu
-import loops
 import pytest
 import torch
 import torch.distributed as dist
 from keepalive import idle_seconds
 from pool import Pool
 from pretended_hosts import on_host
-from simulated_link import simulated_link
 from waiting import until
 
 import relaxc
-from relaxc.autotune import tuner
 
 
 def with_plan(rank: int, _workers: int) -> None:
@@ -37,23 +30,3 @@ def with_plan(rank: int, _workers: int) -> None:
 def test_the_sockets_of_the_script_of_the_plan_and_of_a_later_group_stay_alive(socket_pool: Pool) -> None:
     gpu.needs_devices(2)
     socket_pool.run(with_plan, 2)
-
-
-def with_long_waits(rank: int, _workers: int) -> list[str]:
-    device, plans = gpu.use_nccl(), []
-    with (
-        simulated_link("ab", 10.0) as link,
-        patch.object(tuner, "time", SimpleNamespace(monotonic=count(0, 10).__next__)),
-    ):
-        model = relaxc.DistributedDataParallel(loops.mlp().to(device))
-        batch = [part.to(device) for part in loops.batch(rank, 0)]
-        for _ in range(2):
-            loops.loss(model, batch).backward()
-            plans.append(link.plan)
-        model.detach()
-    return plans
-
-
-def test_the_report_of_the_second_long_step_has_its_time(pool: Pool) -> None:
-    gpu.needs_devices(2)
-    assert pool.run(with_long_waits, 2) == [["allreduce", "four_bits"]] * 2

@@ -100,7 +100,6 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch("relaxc.autotune.summary._written_summaries"))
         stack.enter_context(patch("relaxc.autotune.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.autotune.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
-        stack.enter_context(patch.object(tuner, "time", SimpleNamespace(monotonic=lambda: 0.0)))
         stack.enter_context(patch.object(tuner, "CONNECT_SECONDS", link.connect_seconds))
         stack.enter_context(patch("relaxc.autotune.bottleneck_search.LONG_RUN", math.inf))  # A thread logs that line.
         link.lines = stack.enter_context(logged())
