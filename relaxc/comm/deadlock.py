@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from relaxc.comm.failure_detector import CONSENSUS
 from relaxc.comm.store_reads import peek
 
 STALL = 5.0
@@ -81,7 +82,7 @@ class LoopWatch:
         self.position = Position()
         self.count_calls: Callable[[], int | None] | None = None
         """Returns the number of the script's collective calls, or None if that is unknown at the moment. Without this
-        function, no deadlock is searched for."""
+        function, the loops needn't stay in step, so only the calls of the plan are compared."""
         self.deadlock: Deadlock | None = None
         """A deadlock that any worker has found."""
         self._store = store
@@ -102,17 +103,17 @@ class LoopWatch:
         old = self.position
         self.position = replace(old, plan_calls=old.plan_calls + 1, last_plan_call=name, place_of_call=old.place)
 
-    def find_deadlock(self, awaited: Iterable[int]) -> Deadlock | None:
+    def find_deadlock(self, awaited: Iterable[int], is_in_call: bool = False) -> Deadlock | None:
         """Return the deadlock between this worker and one of the `awaited` ranks, if there is one."""
-        position = self.position
+        position, count_calls = self.position, self.count_calls
         now = time.monotonic()
         if position is not self._seen:
             self._seen = position
             self._seen_at = now
-        if now - self._seen_at < STALL or self.count_calls is None:
+        if now - self._seen_at < STALL or not (count_calls or is_in_call):
             return None
         self._seen_at = now
-        calls = self.count_calls()
+        calls = count_calls() if count_calls else 0
         if calls is None or self.position is not position:  # the count may belong to a later position
             return None
         own = replace(position, script_calls=calls)
@@ -121,7 +122,11 @@ class LoopWatch:
         for rank in following[:MOST_POSITIONS]:
             if value := peek(self._store, f"position/{rank}"):
                 other = msgspec.json.decode(value, type=Position)
-                if deadlock := _deadlock_between(self._rank, own, rank, other):
+                # Any other call restarts the plan, so such calls match each other whatever their names.
+                averages = [each.last_plan_call.startswith(CONSENSUS) for each in (own, other)]
+                if own.plan_calls == other.plan_calls and averages == [True, False]:
+                    return _unmatched_call(rank, other, self._rank, f"has called {CONSENSUS}")
+                if count_calls and (deadlock := _deadlock_between(self._rank, own, rank, other)):
                     return deadlock
         return None
 
@@ -150,10 +155,10 @@ def _deadlock_between(rank: int, own: Position, peer: int, other: Position) -> D
     return Deadlock(f"{describe_steps({peer: other.iteration}, rank, own)}. {waits}", SAME_LOOP)
 
 
-def _unmatched_call(caller: int, position: Position, other: int) -> Deadlock:
+def _unmatched_call(caller: int, position: Position, other: int, instead: str = "has trained on") -> Deadlock:
     description = (
         f"rank {caller} has called {position.last_plan_call} after {position.place_of_call[0]} steps, and rank {other} "
-        "has trained on without this call"
+        f"{instead} without this call"
     )
     return Deadlock(description, f"make this call on all workers, after the same step. Also {SAME_LOOP}")
 

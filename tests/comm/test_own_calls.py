@@ -24,10 +24,10 @@ def after_a_slow_start(rank: int, _workers: int) -> None:
         searches.clear()
         until(lambda: len(searches) > 2 or rank == 1)
 
-    def counted_search(watch: LoopWatch, awaited: set[int]) -> Any:
+    def counted_search(watch: LoopWatch, awaited: set[int], is_in_call: bool) -> Any:
         if rank == 0 and is_attached:  # So its last position from the start stays in the store.
             return None
-        found = find_deadlock(watch, awaited)
+        found = find_deadlock(watch, awaited, is_in_call)
         searches.append(awaited)
         if rank == 1 and is_attached and searches.count({0}) > 2:
             store.set("rank 1 has searched", "")
