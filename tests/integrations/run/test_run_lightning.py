@@ -1,10 +1,12 @@
 """Lightning's check for SIGTERM blocks no step of a spec that hides its exchanges, and the signal ends all ranks."""
 
 import json
+import os
 import sys
 from pathlib import Path
 
 import pytest
+import torch
 from folders import DDP_SCRIPTS
 from torchrun import on_two_workers, output_of, start
 
@@ -43,8 +45,41 @@ def test_no_step_blocks_and_a_signal_to_any_rank_ends_all_ranks_after_the_same_s
     cases = [{"signals": {}}, *({"signals": each} for each in signals), {"signals": {"1": 6}, "passes": 2}]
     (whole, *signalled), output = fit(spec, *cases, package=package)
     assert whole == {"end": "done", "step": 20, "noticed": [], "broadcasts": 0} and WARNING not in output
-    for end in signalled:
-        assert (end["end"], end["noticed"][-1:]) == ("SIGTERMException", [end["step"]]) and 9 <= end["step"] <= 10
+    for end, step in zip(signalled, (10, 10, 7, 9), strict=True):
+        assert (end["end"], end["step"], end["noticed"]) == ("SIGTERMException", step, [step])
+
+
+def saved_steps(file: str) -> tuple[int, int]:
+    """Return the steps of a checkpoint, as Lightning and the plan have counted them."""
+    saved = torch.load(file)
+    entry = saved["optimizer_states"][0]["relaxc"]
+    assert entry["state"]
+    return saved["global_step"], entry["iterations"]
+
+
+def test_with_long_batches_a_signal_saves_as_soon_as_without_relaxc() -> None:
+    """The third case has steps of 16 s, and ends within a step."""
+    cases = {"a": {"seconds": [7, 7]}, "b": {"seconds": [7, 0.1]}, "c": {"seconds": [2, 2], "passes": 8}}
+    ends, _ = fit("late_updates", *({"signals": {"1": 6}, "saves": name, **case} for name, case in cases.items()))
+    assert [end["end"] for end in ends] == ["SIGTERMException"] * 3
+    assert [saved_steps(f"{name}.ckpt") for name in cases] == [(6, 6), (6, 6), (5, 5)]
+
+
+def test_a_signal_to_one_rank_right_after_a_resume_ends_all_ranks() -> None:
+    first, second = {"signals": {"0": 4}, "saves": "a"}, {"signals": {"1": 8}, "resumes": "a.ckpt", "saves": "b"}
+    ends, _ = fit("late_updates", first, second)
+    assert [(end["end"], end["step"]) for end in ends] == [("SIGTERMException", 7), ("SIGTERMException", 8)]
+    assert saved_steps("b.ckpt") == (8, 8)
+
+
+def test_slurm_requeues_the_job_once_if_its_signal_finds_the_ranks_in_different_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    Path("scontrol").write_text('#!/bin/sh\necho "$@" >> calls\n')
+    Path("scontrol").chmod(0o755)
+    monkeypatch.setenv("PATH", str(Path.cwd()), prepend=os.pathsep)
+    fit("late_updates", {"signals": {"0": 4, "1": 6}, "on_slurm": True})
+    assert Path("calls").read_text() == "requeue 7\n" and saved_steps("hpc_ckpt_1.ckpt") == (7, 7)
 
 
 @pytest.mark.parametrize("ranks", ["01", "0", "1"])
@@ -88,4 +123,4 @@ def test_an_unknown_version_keeps_its_check_and_gets_a_warning() -> None:
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
     (end,), output = fit("late_signs", {"signals": {}}, python=(sys.executable, "newer.py"))
-    assert end["broadcasts"] == 20 and "Lightning makes such a call to look for SIGTERM" in output
+    assert end["broadcasts"] == 20 and WARNING in output and "SIGTERM" in output

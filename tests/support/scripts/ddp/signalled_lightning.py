@@ -6,31 +6,37 @@ import os
 import signal
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 
-from relaxc.integrations.run.patch_lightning import VALIDATION_GRACE
+from relaxc.integrations.run import patch_lightning
 
 lightning = importlib.import_module(os.environ.get("PACKAGE", "lightning.pytorch"))
+environments = importlib.import_module(f"{lightning.__name__}.plugins.environments")
 RANK = int(os.environ["RANK"])
+clock = patch_lightning.time = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
 
 
 class Module(lightning.LightningModule):
-    """The ranks in `signals` get SIGTERM in the step that it gives, or in their validation.
+    """The ranks in `signals` get the signal `number` in the step that it gives, or in their validation.
 
-    `due` has for each rank the steps after which its clock passes the time between two validations.
+    `due` has for each rank the steps after which its clock passes the time between two validations, and `seconds` has
+    the time of its batches.
     """
 
-    def __init__(self, signals: dict, logs: bool, due: list | None) -> None:
+    def __init__(self, signals: dict, number: int, logs: bool, due: list | None, seconds: list) -> None:
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(6, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
         self.signal, self.logs, self.due, self.noticed = signals.get(str(RANK)), logs, due, []
+        self.number, self.seconds = number, seconds[RANK]
 
     def training_step(self, batch, _index):
+        clock.now += self.seconds
         if self.signal == self.global_step + 1:
-            os.kill(os.getpid(), signal.SIGTERM)
+            os.kill(os.getpid(), self.number)
         loss = self.layers(batch).square().mean()
         self.log("loss", loss, sync_dist=self.logs, prog_bar=self.logs)
         return loss
@@ -42,9 +48,9 @@ class Module(lightning.LightningModule):
 
     def validation_step(self, _batch, index, dataloader_idx=0):
         if self.signal in ("validation", "long validation"):
-            os.kill(os.getpid(), signal.SIGTERM)
+            os.kill(os.getpid(), self.number)
         if self.signal == "long validation" and index == 1:
-            time.sleep(VALIDATION_GRACE)
+            clock.now += 11
         self.log("held_out", 1.0, sync_dist=self.trainer.num_val_batches == [8] and not self.due)
 
     def configure_optimizers(self):
@@ -59,19 +65,28 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(torch.randn(self.length, 6))
 
 
-def fit(signals, passes=1, logs=False, validates=False, due=None, streams=None) -> dict:
-    """`streams` has for each rank the lengths of its validation loaders."""
-    module, loader = Module(signals, logs, due), torch.utils.data.DataLoader(torch.randn(16, 6))
+def fit(
+    signals, passes=1, logs=False, validates=False, due=None, streams=None, seconds=(0.1, 0.1), saves="", resumes=None,
+    on_slurm=False,
+) -> dict:  # fmt: skip
+    """`streams` has for each rank the lengths of its validation loaders. `saves` names the checkpoint of a signal."""
+    module = Module(signals, signal.SIGUSR1 if on_slurm else signal.SIGTERM, logs, due, seconds)
+    loader = torch.utils.data.DataLoader(torch.randn(16, 6))
+    saver = lightning.callbacks.ModelCheckpoint(".", saves, every_n_epochs=0, save_on_exception=True) if saves else None
+    if on_slurm:
+        os.environ.update(SLURM_NTASKS="2", SLURM_NTASKS_PER_NODE="2", SLURM_JOB_ID="7", SLURM_NODEID="0")
+        os.environ.update(SLURM_PROCID=str(RANK), SLURM_LOCALID=str(RANK))
     held_out = [torch.utils.data.DataLoader(Stream(n)) for n in streams[RANK]] if streams else loader
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_steps=20, accumulate_grad_batches=passes, logger=False,
-        enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False, num_sanity_val_steps=0,
+        enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=bool(saves), callbacks=saver,
+        num_sanity_val_steps=0, plugins=[environments.SLURMEnvironment()] if on_slurm else None,
         limit_val_batches=1.0 if validates else 0, val_check_interval={"hours": 1} if due else None,
     )  # fmt: skip
     end = "done"
     with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
         try:
-            trainer.fit(module, loader, held_out)
+            trainer.fit(module, loader, held_out, ckpt_path=resumes)
         except SystemExit as error:
             end = type(error).__name__
     dist.barrier()
