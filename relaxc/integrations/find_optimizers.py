@@ -16,8 +16,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from relaxc.base.patches import patch
+from relaxc.model.optimizer_traits import Trait, traits_of
 from relaxc.model.training_objects import inner_optimizers, parameters_of
-from relaxc.predict.matrix_optimizers import is_matrix_optimizer
 from relaxc.worker.state.in_optimizer import note_loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -61,9 +61,8 @@ def find_matrix_optimizer() -> str:
 
     All optimizers of the process count, since one may update copies of the model's weights.
     """
-    return next(
-        (type(o).__name__ for o in _existing() if isinstance(o, Optimizer) and is_matrix_optimizer(type(o))), ""
-    )
+    kinds: list[type] = [type(each) for each in _existing() if isinstance(each, Optimizer)]
+    return next((kind.__name__ for kind in kinds if Trait.MATRIX in traits_of(kind)), "")
 
 
 def find_scalers() -> list[GradScaler]:

@@ -1,14 +1,13 @@
 """Computes `optimizer.effective_weight_decay`: the fraction of a weight that a step removes, divided by `lr`."""
 
-import re
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
+from relaxc.model.optimizer_traits import Trait, traits_of
+
 EFFECTIVE_WEIGHT_DECAY = "effective_weight_decay"
-DECOUPLED = re.compile(r"(Paged)?(AdamW|Lion|Muon)(\d+bit|Fp8)?")
-"""The names of the classes, in any library, whose step removes the fraction `lr * weight_decay` of each weight."""
 
 
 def effective_weight_decay(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float | None:
@@ -27,10 +26,10 @@ def effective_weight_decay(optimizer: torch.optim.Optimizer, group: Mapping[str,
 
 
 def _is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
-    kind = type(optimizer)  # Only the exact class counts, since a subclass may scale the step of its base class.
+    kind: type = type(optimizer)  # Only the exact class counts, since a subclass may scale the step of its base class.
     if kind.__module__.startswith("torch.optim") and group.get("decoupled_weight_decay"):
         return True
-    return kind in (torch.optim.SGD, torch.optim.Adafactor) or DECOUPLED.fullmatch(kind.__name__) is not None
+    return kind in (torch.optim.SGD, torch.optim.Adafactor) or Trait.DECOUPLED in traits_of(kind)
 
 
 def unknown_decay_warning(optimizer: torch.optim.Optimizer) -> str:

@@ -12,7 +12,7 @@ from pool import Pool
 from simulated_link import TORCH, simulated_link
 
 import relaxc
-from relaxc.predict.matrix_optimizers import NAME_PARTS, WHOLE_WORDS, is_matrix_optimizer
+from relaxc.model.optimizer_traits import TRAITS, Trait, traits_of
 
 ALL_PLANS = ("four_bits", "three_bits", "two_bits")
 
@@ -56,7 +56,7 @@ def test_only_the_names_of_matrix_optimizers_count() -> None:
     with_matrices += " Normuon SOAPW KLSOAP PSGDLRA"
     others = "DPSGD DpSGD ClipSGD GossipSGD Accordion Kronos"
     names = f"{with_matrices} {others}".split()
-    assert [name for name in names if is_matrix_optimizer(type(name, (), {}))] == with_matrices.split()
+    assert [name for name in names if Trait.MATRIX in traits_of(type(name, (), {}))] == with_matrices.split()
 
 
 def with_later_muon(rank: int, workers: int) -> list[str]:
@@ -87,4 +87,7 @@ def test_a_named_spec_ignores_the_name_of_the_optimizer(pool: Pool) -> None:
 
 def test_the_guide_has_the_names() -> None:
     (sentence,) = re.findall(r"base class, in any case\. (.*)", (ROOT / "docs/how-to/run.md").read_text())
-    assert tuple(re.findall(r"`(\w+)`", sentence)) == (*NAME_PARTS, *WHOLE_WORDS)
+    matrix = {name: traits for name, traits in TRAITS.items() if Trait.MATRIX in traits}
+    for are_words, part in zip((False, True), sentence.lower().split("the whole word"), strict=True):
+        named = {name for name, traits in matrix.items() if (Trait.WHOLE_WORD in traits) == are_words}
+        assert set(re.findall(r"`(\w+)`", part)) == named

@@ -81,9 +81,10 @@ def test_workers_with_different_rates_of_numpy_are_refused(pool: Pool) -> None:
 
 def adaptive(rank: int, _workers: int) -> None:
     known = [getattr(torch.optim, name) for name in ("AdamW", "NAdam", "RMSprop", "Adagrad", "Adadelta", "Adafactor")]
-    known += [type(name, (Plain,), {}) for name in ("PagedLion8bit", "MuonWithAuxAdam", "FusedLAMB")]
+    known += [type(name, (Plain,), {}) for name in ("PagedLion8bit", "MuonWithAuxAdam", "FusedLAMB", "Normuon", "Soap")]
     known += [lambda parameters: Plain(parameters, "exp_avg_sq")]
-    others = [torch.optim.SGD, torch.optim.ASGD, Plain, type("ScalarSGD", (Plain,), {})]
+    others = [torch.optim.SGD, torch.optim.ASGD, Plain]
+    others += [type(name, (Plain,), {}) for name in ("ScalarSGD", "Kronos", "HadamardSGD", "LambdaSGD")]
     known += [lambda parameters: Container(parameters, torch.optim.AdamW, torch.optim.RMSprop)]
     others += [lambda parameters: Container(parameters, torch.optim.SGD, torch.optim.AdamW)]
     for kind in known + others:
