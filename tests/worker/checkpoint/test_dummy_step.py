@@ -1,4 +1,4 @@
-"""torch's `get_state_dict` steps an optimizer without a state, to create it. This step is no iteration of the plan."""
+"""Libraries step an optimizer without a state, to create it for a checkpoint. This step is no iteration of the plan."""
 
 from pathlib import Path
 
@@ -68,3 +68,55 @@ def save_sgd(rank: int, _workers: int, name: str) -> None:
 @pytest.mark.parametrize("name", FAMILIES)
 def test_saving_a_stateless_optimizer_does_not_change_the_run(pool: Pool, name: str) -> None:
     pool.run(save_sgd, 2, name)
+
+
+def step_with_zeros(optimizer: torch.optim.Optimizer, rate: float) -> None:
+    """torchtitan makes this step with a rate of 0, and torchtnt keeps the rate."""
+    (group,) = optimizer.param_groups
+    before, group["lr"] = group["lr"], rate
+    for parameter in group["params"]:
+        parameter.grad = torch.zeros_like(parameter)
+    optimizer.step(closure=None)
+    optimizer.zero_grad()
+    group["lr"] = before
+
+
+def create_state(_rank: int, _workers: int, name: str, rate: float) -> None:
+    model = loops.mlp()
+    relaxed = loops.plan(SPECS[name]).attach(model, optimizer := torch.optim.AdamW(model.parameters(), 0.01))
+    step_with_zeros(optimizer, rate)
+    assert relaxed.iterations == 0 and len(optimizer.state) == len(list(model.parameters()))
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("rate", [0, 0.01])
+@pytest.mark.parametrize("name", some_of(list(FAMILIES), "delayed", "local"))
+def test_the_step_of_another_library_creates_the_state(pool: Pool, name: str, rate: float) -> None:
+    pool.run(create_state, 2, name, rate)
+
+
+def train_with_zeros(rank: int, _workers: int, name: str, habit: str) -> None:
+    model = loops.mlp()
+    optimizer = (torch.optim.SGD if habit == "clears in place" else torch.optim.AdamW)(model.parameters(), 0.0)
+    relaxed = loops.plan(SPECS[name]).attach(model, optimizer)
+    for step in range(8):
+        optimizer.zero_grad(set_to_none=habit != "clears in place")
+        if habit == "has no loss":
+            (0 * loops.loss(model, loops.batch(rank, step))).backward()
+        elif (rank, step) != (1, 2):
+            loops.backward(model, rank, step)
+        elif habit == "makes zeros":
+            step_with_zeros(optimizer, 0.0)
+            continue
+        optimizer.step()
+        assert relaxed.iterations == step + 1
+    relaxed.detach()
+
+
+@pytest.mark.parametrize(
+    ("name", "habit"),
+    [("delayed", "has no loss"), ("local", "has no loss"), ("local", "clears in place"), ("local", "makes zeros")],
+)
+def test_a_real_step_with_zeros_and_a_rate_of_0_counts(pool: Pool, name: str, habit: str) -> None:
+    """With the last two habits, rank 1 has no batch in one step."""
+    pool.run(train_with_zeros, 2, name, habit)
