@@ -23,14 +23,14 @@ class PeriodAdvice(NamedTuple):
     def of(worker: Worker, replicas: Replicas) -> PeriodAdvice | None:
         """Describe the run of a worker. Return None unless its spec is TUNABLE_SPEC, with any period. Collective."""
         manifest, workers = worker.scheduled.manifest, worker.scheduled.schedule.workers
-        # All ranks or none must gather. Their programs are equal, but `library_spec` may differ, so it is tested later.
+        # All ranks or none must gather. Their programs are equal, but `library_name` may differ, so it is tested later.
         if not any(control.how == "staggered" for program in manifest.programs for control in program.control):
             return None
         # Each rank has measured its latency to the store, which usually runs on the host of rank 0.
         (latencies,) = replicas.gather([round(MICROSECONDS * worker.connection.groups.latency)])
-        if (spec := manifest.library_spec) is None or spec.name != TUNABLE_SPEC:
+        if manifest.library_name != TUNABLE_SPEC:
             return None
-        period, parameters = int(spec.params["period"]), worker.checked.parameters.parameters
+        period, parameters = int(manifest.settings["period"]), worker.checked.parameters.parameters
         return PeriodAdvice(period, LocalSteps(0.0, 0.0, max(latencies) / MICROSECONDS, parameters, workers))
 
     def line(self, step: float, step_bytes: float, bottleneck: Bottleneck) -> str:

@@ -114,9 +114,9 @@ def refusal(own: Member, signature: Signature, other: Member, other_signature: b
         message = f"min_workers is {own.min_workers} here and {other.min_workers} in the run"
         return ExchangeError("RX0653", message, "give all workers the same number")
     try:
-        of_run = msgspec.json.decode(other_signature, type=dict[str, str | list[str]])
+        of_run = msgspec.json.decode(other_signature, type=Signature)
     except msgspec.DecodeError, ValueError:  # the store has lost them
-        of_run = dict(signature)
+        of_run = signature
     details = (f"{what}: the run has {a}, the worker {b}" for what, a, b in differences(of_run, signature))
     return ExchangeError(
         "RX0601",

@@ -1,6 +1,7 @@
 """Describes which spec a plan comes from. Checkpoints hold these descriptions, so their form must never change."""
 
 import re
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 
@@ -9,8 +10,10 @@ import msgspec
 from relaxc.base import resources
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
+from relaxc.compiler.syntax import formatter
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.plan.manifest import LibrarySpec, Manifest
+from relaxc.plan.manifest import Manifest
+from relaxc.plan.spec_differences import STATEMENTS
 
 
 def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
@@ -27,13 +30,20 @@ def identities(spec: Spec, manifest: Manifest) -> tuple[str, ...]:
     return *(" ".join([name, *settings]) for name in names), " ".join([text, *graphs]), manifest.hash
 
 
-def library_spec(spec: Spec) -> LibrarySpec | None:
-    """Return the library spec that equals `spec` except for the values of numeric params, or None."""
+def settings_of(spec: Spec) -> dict[str, str]:
+    """Return `Manifest.settings`. As with `--set`, a name means a param, or else this clause in each statement."""
+    values = {STATEMENTS: [formatter.statement(replace(each, clauses=None)) for each in spec.statements]}
+    for clause in (clause for each in spec.statements for clause in each.clauses or ()):
+        values.setdefault(clause.key, []).append(formatter.expression(clause.value))
+    clauses = {name: ", ".join(dict.fromkeys(texts)) for name, texts in values.items()}
+    return clauses | {name: str(value) for name, value in spec.params}
+
+
+def library_name(spec: Spec) -> str:
+    """Return the library spec that equals `spec` except for the values of numeric params, or an empty string."""
     without_numbers = partial(re.sub, r"(\bparam \w+ =) \d[\d.]*", r"\1")
     own = without_numbers(words(spec.text))
-    params = {name: float(value) for name, value in spec.params if isinstance(value, int | float)}
-    names = (name for name, text in _library_texts().items() if without_numbers(text) == own)
-    return next((LibrarySpec(name, params) for name in names), None)
+    return next((name for name, text in _library_texts().items() if without_numbers(text) == own), "")
 
 
 def _library_texts() -> dict[str, str]:

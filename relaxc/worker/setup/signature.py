@@ -8,23 +8,24 @@ import msgspec
 
 from relaxc.plan.spec_differences import differing_settings
 
-Signature = Mapping[str, str | list[str]]
+Signature = dict[str, str | list[str] | dict[str, str]]
 """Values by their names in messages. An error names the first item that differs."""
 PLAN = "plan"
-IDENTITIES = "identities"
-"""The key of `Manifest.identities`, which only explain a difference in PLAN. Equal plans may differ in them."""
+SETTINGS = "settings"
+"""The key of `Manifest.settings`, which only explain a difference in PLAN. Equal plans may differ in them."""
 
 
-def hash_of(signature: Signature) -> str:
-    return hashlib.sha256(msgspec.json.encode({**signature, IDENTITIES: []})).hexdigest()[:16]
+def hash_of(signature: Mapping[str, object]) -> str:
+    return hashlib.sha256(msgspec.json.encode({**signature, SETTINGS: {}})).hexdigest()[:16]
 
 
 def differences(left: Signature, right: Signature) -> Iterator[tuple[str, str, str]]:
     """Yield the name of each value in which two signatures differ, and its first differing item on each side."""
+    settings = [value for side in (left, right) if isinstance(value := side.get(SETTINGS), dict)]
     for what in {**left, **right}:
-        if what == IDENTITIES or left.get(what, []) == right.get(what, []):
+        if what == SETTINGS or left.get(what, []) == right.get(what, []):
             continue
-        if what == PLAN and (values := differing_settings(left.get(IDENTITIES, []), right.get(IDENTITIES, []))):
+        if what == PLAN and len(settings) == 2 and (values := differing_settings(*settings)):
             yield "the spec's settings", *values
         else:
             items = ([value] if isinstance(value := side.get(what, []), str) else value for side in (left, right))

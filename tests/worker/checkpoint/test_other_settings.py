@@ -7,7 +7,6 @@ from pool import Pool
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.plan.spec_differences import differing_settings
 
 OWN = "param n = 2\nrelax with local_sgd { period = n }"
 CASES = [
@@ -65,7 +64,29 @@ def test_workers_may_differ_in_a_setting_that_leaves_the_plan_equal(pool: Pool) 
     pool.run(attach_equal_plans, 2)
 
 
-def test_a_state_of_a_library_spec_that_a_release_has_rewritten() -> None:
-    saved, own = ["late_signs", "relax with old", "hash"], ["late_signs period = 9", "relax with new", "other hash"]
-    assert differing_settings(saved, own) == ("the default `period`", "`period = 9`")
-    assert differing_settings(["late_updates", *saved[1:]], own) is None
+def test_a_plan_has_its_settings_also_if_it_is_compiled_from_its_stored_text() -> None:
+    plan = relaxc.compile(OWN, settings={"n": 3})
+    again = relaxc.compile((plan.folder / "spec.relax").read_text())
+    assert (
+        plan.manifest.settings == again.manifest.settings == {"relax": "relax with local_sgd", "period": "n", "n": "3"}
+    )
+
+
+def load_state_of_other_settings(_rank: int, _workers: int, has_settings: bool) -> str:
+    relaxed = loops.attach(loops.LATE, model := loops.mlp())
+    state = relaxed.state_dict()
+    relaxed.detach()
+    if not has_settings:
+        state |= {"format": 9, "spec": state["spec"].rpartition("\n")[0]}
+    relaxed = loops.attach(loops.EXACT, model)
+    message = loops.refused("RX0606", lambda: relaxed.load_state_dict(state))
+    relaxed.detach()
+    return message
+
+
+@pytest.mark.parametrize(
+    ("has_settings", "words"),
+    [(True, "the state has `delay = 2` and"), (False, "another spec, `relax gradients { delay = 2")],
+)
+def test_a_state_of_an_earlier_format_is_described_by_its_spec(pool: Pool, has_settings: bool, words: str) -> None:
+    assert words in pool.run(load_state_of_other_settings, 2, has_settings)[0]
