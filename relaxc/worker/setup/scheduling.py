@@ -17,7 +17,7 @@ from relaxc.model.trace.graph import as_sample
 from relaxc.model.trace.tracer import trace_model
 from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
 from relaxc.model.unsuitable_weights import refuse_shared_memory
-from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.enums import ExchangeKind, Shape
 from relaxc.plan.manifest import NO_SAMPLE, BodyPlan, Manifest, ModelTrace, ProgramPlan
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.plan_schedule import Schedule, match_bodies, schedule_plan, unused_statements
@@ -64,7 +64,8 @@ def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> li
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
     """Warn of topologies whose replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
-    plain = [exchange.topology for exchange in manifest.exchanges if exchange.topology is not None]
+    exchanges = (exchange for body in manifest.bodies if not _averages_tensors(body) for exchange in body.exchanges)
+    plain = [exchange.topology for exchange in exchanges if exchange.topology is not None]
     disconnected = [
         f"{topology} never connects all {workers} workers, so replicas never reach consensus"
         for topology in dict.fromkeys(map(from_plain, plain))
@@ -72,6 +73,12 @@ def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
     ]
     unstable = [message for body in manifest.bodies for message in _unstable_mixing(body, workers)]
     return [*disconnected, *dict.fromkeys(unstable)]
+
+
+def _averages_tensors(body: BodyPlan) -> bool:
+    return any(
+        t.exchange.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and t.shape == Shape.TENSOR for t in body.transfers
+    )
 
 
 def _unstable_mixing(body: BodyPlan, workers: int) -> Iterator[str]:

@@ -93,3 +93,10 @@ def test_a_disconnected_topology_is_warned_of(pool: Pool, tmp_path: Path) -> Non
     assert said == [
         ["edges(2 edges) never connects all 4 workers, so replicas never reach consensus"], [], [], []
     ]  # fmt: skip
+
+
+def test_a_mean_connects_the_parts_of_a_topology(pool: Pool, tmp_path: Path) -> None:
+    (tmp_path / "pairs").write_text("0 1\n2 3\n")
+    body = 'step  weight = mix(weight, edges("pairs"))  every 4 { weight = mean(weight) }'
+    (tmp_path / "apart.relax").write_text(f"algorithm regions {{ {body} }}\nrelax with regions\n")
+    assert pool.run(attach_in_parts, 4, str(tmp_path)) == [[]] * 4
