@@ -263,6 +263,26 @@ def test_a_learning_rate_that_one_worker_changes_is_noticed(pool: Pool) -> None:
         assert "rank 1 has lr = 0.05" in message and "ReduceLROnPlateau" in message
 
 
+def with_own_plateau(rank: int, _workers: int, spec: str, factor: float) -> list[str]:
+    """Only the loss of rank 1 stops falling."""
+    model = loops.mlp()
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer := loops.sgd(model), factor=factor, patience=0)
+    relaxed = loops.plan(spec).attach(model, optimizer, check_every=4)
+    with warned() as texts:
+        for t in range(16):
+            loops.step(model, optimizer, rank, t)
+            scheduler.step(1.0 if (rank, t) == (1, 1) else 1 / (1 + t))
+    relaxed.detach()
+    return [text for text in texts if "learning rates" in text]
+
+
+@pytest.mark.parametrize("spec", [LOCAL, "relax with dpsgd"])
+def test_learning_rates_of_local_steps_that_come_to_differ_get_one_warning(pool: Pool, spec: str) -> None:
+    (text,), others = pool.run(with_own_plateau, 2, spec, 0.5)
+    assert "worker 1 has 0.05, and worker 0 has 0.1" in text and "ReduceLROnPlateau" in text and not others
+    assert pool.run(with_own_plateau, 2, spec, 0.99) == [[], []], "a scheduler may lag behind by a skipped step"
+
+
 def without_biases(_rank: int, _workers: int) -> list[list[str]]:
     model = nn.Linear(4, 4, bias=False)
     messages = []
