@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from relaxc.autotune.times import StepSample, merge_samples
+from relaxc.base.collective_advice import describe_calls
 from relaxc.base.units import format_rate, format_seconds
 from relaxc.predict.cost_model import NOTABLE_FACTOR
-from relaxc.predict.script_profile import remedy_for
 
 BLOCK_STEPS = 8
 """Times are averaged over blocks of this many steps, and the median block counts. The mean includes a data loader that
@@ -49,6 +49,7 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
     stragglers: list[Straggler]
     collective: str | None = None
     collective_seconds: float = 0.0
+    collective_calls: dict[str, float] = {}
 
     @property
     def kind(self) -> tuple[str, bool]:
@@ -56,7 +57,7 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
         return self.limit, bool(self.stragglers)
 
     def __str__(self) -> str:
-        causes = {"straggler": "a straggler", "collective": f"the script's {self.collective}"}
+        causes = {"straggler": "a straggler", "collective": "the script's collectives"}
         cause = causes.get(self.limit, f"the {self.limit}")
         network, ranks = format_seconds(self.network_seconds), format_seconds(self.straggler_seconds)
         line = f"limited by {cause}: it waits {network} for the network and {ranks} for slower ranks"
@@ -75,9 +76,8 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
             remedy = ", or try the spec swarm if the model is not sharded" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
         if self.collective:
-            cost = f"{format_seconds(self.collective_seconds)} per {unit}"
-            line = f"the script's {self.collective} waits {cost} for the link, behind any exchange that is in flight"
-            lines.append(f"{line}. {remedy_for(self.collective)}")
+            cost = f", for {format_seconds(self.collective_seconds)} in total"
+            lines.append(f"the script waits for the link in {describe_calls(self.collective_calls, unit, cost)}")
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")
         if self.limit == "network" and not is_one_host:
             lines.append("to find a host with a slow link, start `relaxc doctor --network` like your script")
@@ -99,8 +99,8 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
     sending = min(_sending_seconds(by_sample, span), step)  # The exchanges of several engines may overlap.
     notable = (NOTABLE_FACTOR - 1) * (step - network - straggling)
     in_calls = min(_typical_per_step(map(_wait_in_calls, by_sample), span), network)
-    collective = _longest_call(by_rank) if in_calls > notable / 2 else None
-    on_link: Literal["network", "collective"] = "collective" if collective and 2 * in_calls > network else "network"
+    calls = _usual_calls([sample for samples in by_rank for sample in samples]) if in_calls > notable / 2 else {}
+    on_link: Literal["network", "collective"] = "collective" if calls and 2 * in_calls > network else "network"
     return Bottleneck(
         limit="computation"
         if max(network, straggling) <= notable
@@ -111,8 +111,9 @@ def find_bottleneck(ranks: Sequence[RankSamples], step_bytes: float, is_asynchro
         straggler_seconds=straggling,
         bits_per_second=8 * step_bytes / sending if sending else None,
         stragglers=_stragglers(ranks, step, span),
-        collective=collective,
+        collective=next(iter(calls), None),
         collective_seconds=in_calls,
+        collective_calls=calls,
     )
 
 
@@ -128,15 +129,15 @@ def _wait_in_calls(samples: Sequence[StepSample]) -> float:
     return max(0.0, *(sum(each.calls.values()) - (slowest - each.own) for each in samples))
 
 
-def _longest_call(by_rank: Sequence[Sequence[StepSample]]) -> str:
-    """Return the collective that takes the most time, leaving out those of an occasional evaluation or save."""
+def _usual_calls(samples: Sequence[StepSample]) -> dict[str, float]:
+    """Return how often a step makes each collective, the longest first, without those of an occasional evaluation."""
     by_name = defaultdict[str, list[float]](list)
-    for samples in by_rank:
-        for sample in samples:
-            for name, seconds in sample.calls.items():
-                by_name[name].append(seconds)
-    most = max(map(len, by_name.values()))
-    return max(by_name, key=lambda name: (2 * len(by_name[name]) > most, sum(by_name[name])))
+    for sample in samples:
+        for name, seconds in sample.calls.items():
+            by_name[name].append(seconds)
+    most, steps = max(map(len, by_name.values())), sum(sample.steps for sample in samples)
+    usual = sorted((name for name in by_name if 2 * len(by_name[name]) >= most), key=lambda name: -sum(by_name[name]))
+    return {name: sum(sample.call_counts.get(name, 0) for sample in samples) / steps for name in usual}
 
 
 def _wait_for_slowest(samples: Sequence[StepSample]) -> float:

@@ -31,6 +31,7 @@ class StepSample(msgspec.Struct, frozen=True, array_like=True):
     """The seconds from the start of the exchanges to their end. None if the host's leader exchanges for this rank."""
     calls: dict[str, float] = {}
     """The part of `blocked` in each of the script's own collectives, by its name."""
+    call_counts: dict[str, int] = {}
 
     @property
     def own(self) -> float:

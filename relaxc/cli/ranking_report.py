@@ -1,12 +1,14 @@
 """The output of `relaxc predict`: whether more hosts pay off, a table of the plans, and the commands to run them."""
 
 import textwrap
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from rich.table import Table
 
 from relaxc.autotune.policy import samples_needed
+from relaxc.base.collective_advice import describe_calls
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.compiler.analysis.typecheck import CheckedProgram
@@ -14,7 +16,6 @@ from relaxc.plan.manifest import Manifest
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, NOTABLE_FACTOR, TOLERANCE, are_buffers_notable
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FP16_HOOK, Prediction, Ranking
-from relaxc.predict.script_profile import remedy_for
 lazy from relaxc.model.buffers import broadcast_advice
 
 TEXT_WIDTH = 100
@@ -92,8 +93,8 @@ class RankingReport:
             print(_paragraph(f"{cost}."), end="\n\n")
 
     def _describe_calls(self, without_calls: Ranking) -> Iterator[str]:
-        for call in dict.fromkeys(self.calls):
-            yield f"Each step blocks in the script's {call}. {remedy_for(call)}."
+        cost = f", for at least {format_seconds(self.ranking.ddp.step - without_calls.ddp.step)} in total"
+        yield f"The script blocks in {describe_calls(Counter(self.calls), cost=cost)}."
         fastest = without_calls.much_faster(self._eligible_specs) or without_calls.autotuned
         yield "The table includes these waits, during which no exchange overlaps with computing."
         yield f"Without them, a step of {self._name(fastest)} would take {format_seconds(fastest.step)}."

@@ -1,6 +1,5 @@
 """The summary names a collective of the script that waits behind a plan's messages. Only the tests move the clock."""
 
-import re
 from unittest.mock import patch
 
 import loops
@@ -27,6 +26,12 @@ def log_loss() -> None:
 
 def share_flag() -> None:
     broadcast(torch.ones(1), 0)
+
+
+def gather_metrics() -> None:
+    for _ in range(2):
+        dist.all_gather_into_tensor(torch.ones(2), torch.ones(1))  # It calls another collective.
+    all_reduce(torch.ones(1))
 
 
 def with_collective(rank: int, _workers: int, call: str, computing: float, spec: str = "late_signs") -> list[str]:
@@ -71,9 +76,15 @@ def with_collective(rank: int, _workers: int, call: str, computing: float, spec:
 def test_the_summary_names_the_collective_its_cost_the_remedy_and_a_period(pool: Pool, call: str, name: str) -> None:
     log = "\n".join(pool.run(with_collective, 2, call, 0.25)[0])
     place = f"{name} at test_script_collectives.py:{globals()[call].__code__.co_firstlineno + 1}"
-    assert f"750 ms per step, limited by the script's {place}: it waits 500 ms for the network and 0 for slower" in log
-    assert re.search(rf"{place} waits 500 ms per step for the link.*Make this call less often", log)
+    assert "750 ms per step, limited by the script's collectives: it waits 500 ms for the network and 0 for" in log
+    assert f"waits for the link in 1 collective call per step, for 500 ms in total: {place}. Make fewer such" in log
     assert "`--set period=" in log and "straggler" not in log and "doctor" not in log and "keeps this call" not in log
+
+
+def test_the_summary_adds_up_the_calls_of_a_file(pool: Pool) -> None:
+    log = "\n".join(pool.run(with_collective, 2, "gather_metrics", 0.25)[0])
+    assert "in 3 collective calls per step, for 1.5 s in total: all_gather_into_tensor at test_script_coll" in log
+    assert log.count("test_script_collectives.py") == 1 and "(2 places in this file)" in log
 
 
 def test_a_period_that_only_the_collective_needs_is_advised_as_such(pool: Pool) -> None:

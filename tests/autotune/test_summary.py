@@ -17,7 +17,7 @@ from relaxc.autotune.times import StepSample
 from relaxc.base.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
-NO_COLLECTIVE = {"collective": None, "collective_seconds": 0}
+NO_COLLECTIVE = {"collective": None, "collective_seconds": 0, "collective_calls": {}}
 
 
 def new_summary(is_written: bool = False) -> RunSummary:

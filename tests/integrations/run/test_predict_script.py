@@ -131,17 +131,26 @@ def test_only_the_computing_before_a_collective_hides_an_exchange(
     before_calls: float, milliseconds: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The exchange of late_updates takes 70 ms, and the collective has a latency of 2 ms."""
-    calls = {"calls": ["all_gather at transformers/trainer.py:1"], "before_calls": before_calls}
+    calls = {"calls": ["all_gather at transformers/trainer.py"], "before_calls": before_calls}
     output = output_for("2Mbps, 1ms", monkeypatch, capsys, suits_local_steps=True, **calls)
     assert int(re.search(r"late_updates \S+ (\d+) ms", output)[1]) == pytest.approx(milliseconds, abs=3)
     assert "average_tokens_across_devices=False" in output and "Without them, a step of late_" in output
+
+
+def test_many_collectives_get_one_sentence(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    calls = [f"all_gather at trl/dpo.py:{line} in a subclass of Trainer" for line in range(15)]
+    output = output_for("2Mbps, 1ms", monkeypatch, capsys, calls=calls)
+    assert re.search(r"blocks in 15 collective calls per step, for at least 3\d\S* ms in total: all_gather at", output)
+    assert output.count("trl/dpo.py") == output.count("ElasticCallback") == 1 and "average_tokens" not in output
 
 
 @pytest.mark.slow
 def test_each_blocking_collective_of_all_steps_is_named() -> None:
     line = Path(SCRIPT).read_text().splitlines().index("        dist.all_reduce(torch.ones(1))") + 1
     for habits in ("logs", "logs fsdp"):
-        calls = re.findall(r"Each step blocks in the script's (.*?)\. Make", with_two_processes(habits))
+        calls = re.findall(
+            r"blocks in 1 collective call per step, .*? in total: (.*?)\. Make", with_two_processes(habits)
+        )
         assert calls == [f"all_reduce at to_predict.py:{line}"]
 
 
@@ -293,9 +302,9 @@ def test_the_gather_of_trainer_is_named_also_with_one_process(processes: int) ->
     Path("train.py").write_text(text)
     command = on_two_workers("train.py", "transformers.trainer")
     output = predict(*(command if processes == 2 else [*forked_python("transformers.trainer"), "train.py"]))
-    (named,) = re.findall(r"Each step blocks in the script's (.*?)=False", output)
+    (named,) = re.findall(r"blocks in 1 collective call per step, .*? in total: (.*?)=False", output)
     assert re.fullmatch(
-        r"all_gather\w* at transformers/trainer.py\S* Give Trainer average_tokens_across_devices", named
+        r"all_gather\w* at transformers/trainer.py(:\d+ in \S+)?\. Give Trainer average_tokens_across_devices", named
     )
 
 
