@@ -33,3 +33,25 @@ def skipped_steps(rank: int, _workers: int, offload: bool) -> list[int]:
 @pytest.mark.parametrize("offload", [False, True])
 def test_all_workers_skip_one_later_step(pool: Pool, offload: bool) -> None:
     assert pool.run(skipped_steps, 2, offload) == [[9], [9]]
+
+
+def with_corrupt_records(rank: int, _workers: int) -> float:
+    """Return the largest weight after five batches in which rank 1 has one missing target and one huge target."""
+    device = gpu.use_device(rank)
+    model = loops.mlp().to(device)
+    optimizer = loops.sgd(model, lr=0.01)
+    relaxed = loops.plan("late_updates").attach(model, optimizer)
+    for t in range(6):
+        inputs, targets = loops.batch(rank, t)
+        if rank == 1 and t > 0:
+            targets[0, :2] = torch.tensor([torch.nan, -999_999])
+        loops.loss(model, (inputs.to(device), targets.to(device))).backward()
+        if all(weight.grad.isfinite().all() for weight in model.parameters()):
+            optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return max(float(weight.abs().max()) for weight in loops.weights(model))
+
+
+def test_a_spike_that_recurs_does_not_reach_the_weights(pool: Pool) -> None:
+    assert max(pool.run(with_corrupt_records, 2)) < 1
