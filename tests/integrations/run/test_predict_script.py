@@ -290,7 +290,7 @@ def test_frameworks_are_measured(name: str, processes: str) -> None:
     )
     Path("train.py").write_text(text.replace("max_steps=7", "max_steps=50"))
     output = predict(sys.executable, "train.py")
-    assert f"161 trained parameters, {processes} on cpu." in output and "Each step blocks" not in output
+    assert f"161 trained parameters, {processes} on cpu." in output and "The script blocks" not in output
     assert ("start two to see them" in output) == (processes == "1 process")
 
 
