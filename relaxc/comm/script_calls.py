@@ -27,7 +27,7 @@ COLLECTIVES = ("all_reduce", "all_gather", "all_to_all", "broadcast", "reduce", 
 """The beginnings of the functions' names."""
 HELPERS = re.compile(
     r"torch\.(distributed\.|autograd\.function)|accelerate\.(utils\.|accelerator)|transformers\.trainer_pt_utils"
-    r"|lightning_utilities|.*lightning.*\.(strategies\.|utilities\.distributed|core\.module|fabric$)"
+    r"|unittest\.mock|lightning_utilities|.*lightning.*\.(strategies\.|utilities\.distributed|core\.module|fabric$)"
 )
 """The modules that make a call for their caller."""
 EXCHANGERS = ("relaxc.", "deepspeed.", "torch.distributed.fsdp", "torch.distributed.algorithms", "torch.nn.parallel")
