@@ -35,7 +35,7 @@ def _writes_weights(body: BodyPlan) -> bool:
 
 
 @torch.no_grad()
-def refuse_large_constants(parameters: ModelParameters, bodies: Sequence[BodyPlan], *_unused: object) -> None:
+def check_large_weights(parameters: ModelParameters, bodies: Sequence[BodyPlan]) -> None:
     """Warn if a huge weight sets the quantization step of its neighbours. Raises ModelError (RX0430) if it's Inf."""
     weights = zip(parameters.parameters, parameters.local, bodies, strict=True)
     quantized = ((p.name, weight) for p, weight, body in weights if weight.numel() and _quantizes_updates(body))
