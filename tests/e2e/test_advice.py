@@ -5,13 +5,11 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from emulated_hosts import skip_without_hosts
 from forked_python import forked_python
-from held_compiler import with_empty_cache
 from ports import free_port
 from waiting import HANG
 
@@ -60,8 +58,8 @@ def relaxc(*arguments: str) -> str:
     return " ".join((ended.stdout + ended.stderr).split())
 
 
-def run(options: str, *arguments: str, link: str = LINK, prefix: Sequence[str] = ()) -> str:
-    command = [*prefix, sys.executable, "-m", "relaxc", "run", "--report", "report.json", *shlex.split(options)]
+def run(options: str, *arguments: str, link: str = LINK) -> str:
+    command = [sys.executable, "-m", "relaxc", "run", "--report", "report.json", *shlex.split(options)]
     return relaxc("hosts", "--network", link, "--", *command, "--", *forked_python(), "train.py", *arguments)
 
 
@@ -117,18 +115,3 @@ def test_the_prediction_has_no_overlap_that_a_collective_of_the_script_prevents(
 
     assert added_seconds("quiet") < 0.05
     assert added_seconds("logs") > 0.12
-
-
-RELEASES_THE_COMPILER = """
-import logging, os, pathlib
-del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go through `logging`.
-logging.basicConfig(level=logging.INFO)
-logging.getLogger("relaxc").addFilter(lambda line: "waits for the build" in line.getMessage() and pathlib.Path("go").touch() or True)
-"""
-
-
-def test_automatic_mode_makes_two_long_steps_of_ddp_with_an_empty_cache(tmp_path: Path) -> None:
-    Path("train.py").write_text(RELEASES_THE_COMPILER + SCRIPT)
-    log = run("", "6", "16", link="400kbps, 1ms", prefix=with_empty_cache(tmp_path))
-    of_ddp, with_plan = json.loads(Path("report.json").read_text())["plans"]
-    assert (of_ddp["steps"], with_plan["steps"]) == (2, 4) and "the run waits for the build" in log

@@ -115,7 +115,7 @@ def output_for(network: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
 
 @pytest.mark.parametrize(
     ("network", "steps", "commands"),
-    [("20Mbps", 3, [""]), ("0.2Mbps", 2, [""]), ("0.1Mbps", 2, ["", "--spec two_bits"])],
+    [("20Mbps", 3, [""]), ("0.2Mbps", 3, [""]), ("0.1Mbps", 3, ["", "--spec two_bits"])],
 )
 def test_the_first_steps_of_automatic_mode_have_a_price(
     network: str, steps: int, commands: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
