@@ -123,4 +123,4 @@ def test_an_unknown_version_keeps_its_check_and_gets_a_warning() -> None:
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
     (end,), output = fit("late_signs", {"signals": {}}, python=(sys.executable, "newer.py"))
-    assert end["broadcasts"] == 20 and WARNING in output and "SIGTERM" in output
+    assert end["broadcasts"] == 20 and "Lightning makes such a call to look for SIGTERM" in output
