@@ -76,7 +76,7 @@ class Bottleneck(msgspec.Struct, frozen=True, kw_only=True):
             remedy = ", or try the spec swarm if the model is not sharded" if self.limit == "straggler" else ""
             lines.append(f"{line}. Check this straggler's data loader and device{remedy}")
         if self.collective:
-            cost = f", for {format_seconds(self.collective_seconds)} in total"
+            cost = f", for {format_seconds(self.collective_seconds)} per {unit}"
             lines.append(f"the script waits for the link in {describe_calls(self.collective_calls, unit, cost)}")
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE", "unknown") == os.environ.get("WORLD_SIZE")
         if self.limit == "network" and not is_one_host:

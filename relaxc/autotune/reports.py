@@ -40,7 +40,7 @@ MOST_STEPS = 8
 NEGLIGIBLE_FRACTION = 0.01
 """While a trial is prepared, a round of reports is read at once if it takes less than this fraction of a step."""
 LONG_STEP = 3.0
-"""After a first step of more seconds, the second report is read at once too, which saves one such step."""
+"""Seconds. If the first timed step is longer, the next report is read at once, so the trial begins a step sooner."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

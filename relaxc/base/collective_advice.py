@@ -10,7 +10,7 @@ REMEDIES = {
     ),
     r"Trainer\._maybe_log_save_evaluate": "Give Trainer more logging_steps",
     r"Trainer\._track_num_input_tokens": "Turn off Trainer's include_num_input_tokens_seen",
-    OF_SUBCLASS: "With relaxc.ElasticCallback, the metrics of a subclass of Trainer stay on each host",
+    OF_SUBCLASS: "Use relaxc.ElasticCallback, with which a subclass of Trainer gathers only within each host",
     "broadcast at accelerate/data_loader": "Give Trainer or accelerate dispatch_batches=False",
     "lightning.*/training_epoch_loop": (
         "Lightning makes such a call to look for SIGTERM. With Lightning 2.5 or 2.6, `relaxc run` overlaps it if the "
@@ -22,13 +22,13 @@ REMEDIES = {
     "torch/nn/modules/_functions": "Don't use SyncBatchNorm",
     "": "Make fewer such calls, or make them less often",
 }
-"""The first pattern that occurs in the name of a call gives its remedy, so an option fits the caller."""
+"""Remedies by a pattern of the call's name, so that the advice names the caller's own option. The first match wins."""
 
 
 def describe_calls(calls: Mapping[str, float], unit: str = "step", cost: str = "") -> str:
     """Return the number of calls in a `unit`, what they `cost` together, their callers and their remedies.
 
-    `calls` has the number by names such as "all_reduce at train.py:41". Each file is named once for each remedy.
+    `calls` maps names such as "all_reduce at train.py:41" to counts. Calls with one file and remedy are merged.
     """
     by_caller: dict[tuple[str, str], list[str]] = {}
     for name in calls:

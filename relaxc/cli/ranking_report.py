@@ -93,7 +93,7 @@ class RankingReport:
             print(_paragraph(f"{cost}."), end="\n\n")
 
     def _describe_calls(self, without_calls: Ranking) -> Iterator[str]:
-        cost = f", for at least {format_seconds(self.ranking.ddp.step - without_calls.ddp.step)} in total"
+        cost = f", for at least {format_seconds(self.ranking.ddp.step - without_calls.ddp.step)} per step"
         yield f"The script blocks in {describe_calls(Counter(self.calls), cost=cost)}."
         fastest = without_calls.much_faster(self._eligible_specs) or without_calls.autotuned
         yield "The table includes these waits, during which no exchange overlaps with computing."

@@ -122,7 +122,7 @@ class LoopWatch:
         for rank in following[:MOST_POSITIONS]:
             if value := peek(self._store, f"position/{rank}"):
                 other = msgspec.json.decode(value, type=Position)
-                # Any other call restarts the plan, so such calls match each other whatever their names.
+                # All calls but consensus() restart the plan, so they match each other. Only consensus() can mismatch.
                 averages = [each.last_plan_call.startswith(CONSENSUS) for each in (own, other)]
                 if own.plan_calls == other.plan_calls and averages == [True, False]:
                     return _unmatched_call(rank, other, self._rank, f"has called {CONSENSUS}")

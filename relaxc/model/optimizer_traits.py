@@ -13,7 +13,7 @@ class Trait(Flag):
     DECOUPLED = auto()
     """Its step removes the fraction `lr * weight_decay` of each weight."""
     WHOLE_WORD = auto()
-    """The name also occurs within other words, as in Hadamard, Accordion, Kronos, Lambda and ClipSGD."""
+    """The name counts only as a whole word, so that Hadamard, Accordion, Kronos, Lambda and ClipSGD don't match."""
 
 
 TRAITS = {
@@ -44,7 +44,7 @@ SECOND_SEQUENCES = ("z", "x0")
 def traits_of(optimizer: type) -> Trait:
     """Return the traits of each name that occurs, in any case, in the name of a class or of its base classes.
 
-    A variant such as DAdaptLion may scale the step. So only the class of that very name is DECOUPLED, in any precision.
+    A variant such as DAdaptLion may scale the step. So DECOUPLED needs the exact name, apart from Paged, 8bit or Fp8.
     """
     names = " ".join(base.__name__ for base in optimizer.__mro__)
     words = [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", names)]

@@ -14,7 +14,7 @@ INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 LARGEST_ELEMENT = 2.0**64
 """The square of an element of this size overflows in f32."""
 LARGEST_GROWTH = 10
-"""If the norm of the other elements grows by more, the batch was a spike, which a loop that skips must not apply."""
+"""A loop that skips must not apply a spike. So finite elements are zeroed too if their norm grows by this factor."""
 KINDS = (-1.0, 1.0, -math.inf, math.inf, math.nan)
 """The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others."""
 

@@ -77,13 +77,13 @@ def test_the_summary_names_the_collective_its_cost_the_remedy_and_a_period(pool:
     log = "\n".join(pool.run(with_collective, 2, call, 0.25)[0])
     place = f"{name} at test_script_collectives.py:{globals()[call].__code__.co_firstlineno + 1}"
     assert "750 ms per step, limited by the script's collectives: it waits 500 ms for the network and 0 for" in log
-    assert f"waits for the link in 1 collective call per step, for 500 ms in total: {place}. Make fewer such" in log
+    assert f"waits for the link in 1 collective call per step, for 500 ms per step: {place}. Make fewer such" in log
     assert "`--set period=" in log and "straggler" not in log and "doctor" not in log and "keeps this call" not in log
 
 
 def test_the_summary_adds_up_the_calls_of_a_file(pool: Pool) -> None:
     log = "\n".join(pool.run(with_collective, 2, "gather_metrics", 0.25)[0])
-    assert "in 3 collective calls per step, for 1.5 s in total: all_gather_into_tensor at test_script_coll" in log
+    assert "in 3 collective calls per step, for 1.5 s per step: all_gather_into_tensor at test_script_coll" in log
     assert log.count("test_script_collectives.py") == 1 and "(2 places in this file)" in log
 
 

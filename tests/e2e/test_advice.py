@@ -93,7 +93,7 @@ def test_a_run_goes_on_from_its_weights_with_another_period() -> None:
 def test_the_summary_names_the_cause_a_period_and_no_more_than_the_links_bandwidth(habit: str) -> None:
     log = run("--spec late_signs", "48", "16", habit)
     line = SCRIPT.splitlines().index("        dist.all_reduce(torch.ones(1))") + 1
-    advice = rf"the link in 1 collective call per step, for \S+ m?s in total: all_reduce at train.py:{line}\. Make"
+    advice = rf"the link in 1 collective call per step, for \S+ m?s per step: all_reduce at train.py:{line}\. Make"
     assert bool(re.search(advice, log)) == (habit == "logs")
     assert "straggler" not in log and int(re.search(r"`--set period=(\d+)` may reach a loss sooner", log)[1]) > 4
     assert 0 < json.loads(Path("report.json").read_text())["plans"][0]["bottleneck"]["bits_per_second"] <= 100_000

@@ -29,8 +29,8 @@ type Handler = Callable[[Any, int, Any], None]
 
 KNOWN_VERSIONS = ("2.5.", "2.6.")
 POLL_STEPS, POLL_SECONDS = 3, 5.0
-"""A poll has this long to arrive, whichever is shorter, so a signal waits at most twice as long: torchrun kills the
-ranks after 30 s. If one batch takes over POLL_SECONDS, the ranks wait for a poll after each batch."""
+"""The interval between polls, whichever is shorter. torchrun kills the ranks 30 s after SIGTERM, and a signal takes
+up to two intervals to arrive. If a batch takes over POLL_SECONDS, the ranks block on a poll after each batch."""
 
 
 def defer_signals(lightning: Any) -> None:

@@ -140,7 +140,7 @@ def test_only_the_computing_before_a_collective_hides_an_exchange(
 def test_many_collectives_get_one_sentence(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     calls = [f"all_gather at trl/dpo.py:{line} in a subclass of Trainer" for line in range(15)]
     output = output_for("2Mbps, 1ms", monkeypatch, capsys, calls=calls)
-    assert re.search(r"blocks in 15 collective calls per step, for at least 3\d\S* ms in total: all_gather at", output)
+    assert re.search(r"blocks in 15 collective calls per step, for at least 3\d\S* ms per step: all_gather at", output)
     assert output.count("trl/dpo.py") == output.count("ElasticCallback") == 1 and "average_tokens" not in output
 
 
@@ -149,7 +149,7 @@ def test_each_blocking_collective_of_all_steps_is_named() -> None:
     line = Path(SCRIPT).read_text().splitlines().index("        dist.all_reduce(torch.ones(1))") + 1
     for habits in ("logs", "logs fsdp"):
         calls = re.findall(
-            r"blocks in 1 collective call per step, .*? in total: (.*?)\. Make", with_two_processes(habits)
+            r"blocks in 1 collective call per step, .*? per step: (.*?)\. Make", with_two_processes(habits)
         )
         assert calls == [f"all_reduce at to_predict.py:{line}"]
 
@@ -302,7 +302,7 @@ def test_the_gather_of_trainer_is_named_also_with_one_process(processes: int) ->
     Path("train.py").write_text(text)
     command = on_two_workers("train.py", "transformers.trainer")
     output = predict(*(command if processes == 2 else [*forked_python("transformers.trainer"), "train.py"]))
-    (named,) = re.findall(r"blocks in 1 collective call per step, .*? in total: (.*?)=False", output)
+    (named,) = re.findall(r"blocks in 1 collective call per step, .*? per step: (.*?)=False", output)
     assert re.fullmatch(
         r"all_gather\w* at transformers/trainer.py(:\d+ in \S+)?\. Give Trainer average_tokens_across_devices", named
     )

@@ -19,5 +19,5 @@ def test_a_library_without_the_patched_names_is_imported_with_a_warning_at_most(
         for folder in {name.partition(".")[0], name.replace(".", "/")}:
             Path(folder, "__init__.py").write_text(f"__version__ = {version!r}\n")
     output = output_of(start("-m", "relaxc", "run", "--", sys.executable, "-c", f"import {', '.join(versions)}"))
-    warned = [name for name in versions if f"has no effect on this version of {name}:" in output]
+    warned = [name for name in versions if f"can't patch this version of {name}:" in output]
     assert warned == ["lightning.pytorch", "safetensors.torch", "deepspeed"], output
