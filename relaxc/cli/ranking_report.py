@@ -3,7 +3,7 @@
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rich.table import Table
 
@@ -21,6 +21,8 @@ lazy from relaxc.model.buffers import broadcast_advice
 TEXT_WIDTH = 100
 LONG_START = 60.0
 """If the first steps of automatic mode take more seconds, the report says how to skip them."""
+LONG_BROADCAST = 10.0
+"""If the initial broadcast of the weights takes more seconds, the report says how to avoid it."""
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
 
 
@@ -41,6 +43,9 @@ class RankingReport:
     """A ranking, and the facts about the script or the model that the report needs."""
 
     ranking: Ranking
+    shared_batch: Ranking
+    """The ranking if the hosts divide one host's batch among them."""
+    broadcast_seconds: float
     run_options: Sequence[str]
     """The options that `relaxc run` needs on the cluster."""
     is_sharded: bool
@@ -62,7 +67,7 @@ class RankingReport:
 
     def print(self) -> None:
         default, named = self.ranking.autotuned, self._suggested
-        print(_paragraph(self._answer(), self.condition), end="\n\n")
+        print(_paragraph(self._answer(), *self._answer_for_shared_batch(), self.condition), end="\n\n")
         model_options.console().print(self._table(), "")
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
         if default is not self.ranking.ddp:
@@ -74,6 +79,8 @@ class RankingReport:
             print(_paragraph(*self._compare(self.ranking.own, self.own)), f"    {command}", sep="\n\n", end="\n\n")
         if self.without_calls is not None:
             print(_paragraph(*self._describe_calls(self.without_calls)), end="\n\n")
+        if self.broadcast_seconds > LONG_BROADCAST:
+            print(_paragraph(self._describe_broadcast()), end="\n\n")
         if self._has_large_buffers:
             print(_paragraph(f"{broadcast_advice(self.buffer_size)}."), end="\n\n")
         print(_paragraph(*self._legend(), *self.notes))
@@ -98,6 +105,12 @@ class RankingReport:
         fastest = without_calls.much_faster(self._eligible_specs) or without_calls.autotuned
         yield "The table includes these waits, during which no exchange overlaps with computing."
         yield f"Without them, a step of {self._name(fastest)} would take {format_seconds(fastest.step)}."
+
+    def _describe_broadcast(self) -> str:
+        return (
+            "If the ranks start with different weights, the first host broadcasts its own, which takes "
+            f"{format_seconds(self.broadcast_seconds)}. To avoid this, build the model with one seed on all ranks."
+        )
 
     @property
     def _has_large_buffers(self) -> bool:
@@ -132,20 +145,35 @@ class RankingReport:
 
     def _answer(self) -> str:
         """Return a sentence that says whether the hosts train faster than one host alone."""
-        default, named = self.ranking.autotuned, self._suggested
         if self._hosts == 1:
+            default = self.ranking.autotuned
             return f"With `{self._command(default)}`, one host reaches a given loss {self._over_baseline(default)}."
-        if self._speed_up(default) > 1 + TOLERANCE:
-            return self._verdict("would pay off", default)
-        if named is not None and self._speed_up(named) > 1 + TOLERANCE:
-            return self._verdict("would pay off only with a named spec", named)
-        return self._verdict("would not pay off", default)
-
-    def _verdict(self, verdict: str, plan: Prediction) -> str:
+        verdict, plan = self._verdict()
         return (
             f"{self._hosts} hosts {verdict}: with `{self._command(plan)}` they reach a given loss "
             f"{self._speed_up(plan):.2f} times as fast as one host alone, and {self._over_baseline(plan)}."
         )
+
+    def _answer_for_shared_batch(self) -> Iterator[str]:
+        """Yield the same verdict for a fixed global batch, with which one host needs no more steps than DDP."""
+        if self._hosts > 1:
+            alone = replace(self.ranking.alone, efficiency=self.ranking.ddp.efficiency)
+            shared = replace(self, ranking=replace(self.shared_batch, alone=alone))
+            yield "This assumes that the global batch grows with the hosts."
+            yield f"If your script keeps it fixed, they {shared.short_answer()}."
+
+    def short_answer(self) -> str:
+        verdict, plan = self._verdict()
+        return f"{verdict}: `{self._command(plan)}` is then {self._speed_up(plan):.2f} times as fast as one host"
+
+    def _verdict(self) -> tuple[str, Prediction]:
+        """Return whether the hosts pay off, and the plan for which that holds."""
+        default, named = self.ranking.autotuned, self._suggested
+        if self._speed_up(default) > 1 + TOLERANCE:
+            return "would pay off", default
+        if named is not None and self._speed_up(named) > 1 + TOLERANCE:
+            return "would pay off only with a named spec", named
+        return "would not pay off", default
 
     def _speed_up(self, plan: Prediction) -> float:
         """Return the plan's speed-up over one host alone, in the time to a loss."""

@@ -74,6 +74,16 @@ def with_shards(profile: Profile, shards: int) -> Profile:
     return replace(profile, shards=shards, step=profile.step * profile.shards / shards)
 
 
+def with_batch(profile: Profile, fraction: float) -> Profile:
+    """The profile with a fraction of the batch. The passes shrink in proportion, and the optimizer's step stays."""
+    parameters = tuple(
+        replace(p, ready=p.ready and fraction * p.ready, needed=p.needed and fraction * p.needed)
+        for p in profile.parameters
+    )
+    forward, backward = fraction * profile.forward, fraction * profile.backward
+    return replace(profile, forward=forward, backward=backward, parameters=parameters)
+
+
 def estimated_profile(
     parameters: Sequence[Parameter],
     seconds: float,

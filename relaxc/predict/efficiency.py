@@ -130,14 +130,13 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
     - If the number of workers matters little, the long runs are always included.
     - Otherwise, with more workers than were measured, the additional steps are assumed to grow with the number of
       other workers. So if 16 workers need 20 % more steps than DDP, 31 workers need 40 % more.
-    - ALONE is scaled in the same way, but also to fewer workers.
 
     Args:
-        name: The name of the spec in the table, or ALONE.
+        name: The name of the spec in the table.
         workers: The run's number of workers. A host that acts as one worker counts once.
         depends_on_workers: Whether the efficiency falls with more workers, as with local steps or a low rank.
     """
-    if name == DDP or (name != ALONE and workers == 1):
+    if name == DDP or workers == 1:
         return Efficiency(1.0, 1.0, 1.0)
     if period := period_in(name):
         return _for_period(period, workers)
@@ -147,10 +146,33 @@ def for_workers(name: str, workers: int, depends_on_workers: bool) -> Efficiency
     rows = [row for row in _rows_of(name) if row.workers == measured_workers or row.suite in always]
     if (found := summarize(rows)) is None:
         return None
-    is_scaled = name == ALONE or (workers > measured_workers and depends_on_workers)
-    growth = (workers - 1) / (measured_workers - 1) if is_scaled else 1
+    if workers > measured_workers:
+        return _extrapolated(found, (workers - 1) / (measured_workers - 1) if depends_on_workers else 1)
+    return found
+
+
+def of_one_host(workers: int) -> Efficiency | None:
+    """Return the efficiency of one worker alone, relative to DDP with `workers`, or None if it was not measured.
+
+    Each number of workers was measured on other tasks. So that more workers never seem to learn less in a step, the
+    figures may only fall, and are interpolated over the logarithm of the workers. Beyond them, see `for_workers`.
+    """
+    rows = _rows_of(ALONE)
+    counts = sorted({row.workers for row in rows})
+    found = {n: each for n in counts if (each := summarize([row for row in rows if row.workers == n]))}
+    if not found:
+        return None
+    falling = np.minimum.accumulate([(1, 1, 1), *(each[:3] for each in found.values())])
+    middle, low, high = (float(np.interp(log(workers), np.log([1, *found]), each)) for each in falling.T)
+    nearest = min((n for n in found if n >= workers), default=max(found))
+    between = Efficiency(middle, low, high, found[nearest].basis)
+    return _extrapolated(between, (workers - 1) / (nearest - 1)) if workers > nearest else between
+
+
+def _extrapolated(found: Efficiency, growth: float) -> Efficiency:
+    """Multiply the steps that a plan needs beyond those of DDP by `growth`."""
     middle, low, high = (value / (value + growth * (1 - value)) for value in (found.median, found.low, found.high))
-    return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > measured_workers)
+    return Efficiency(middle, low, high, found.basis, is_extrapolated=True)
 
 
 def _for_period(period: int, workers: int) -> Efficiency | None:

@@ -77,6 +77,31 @@ def test_ddp_or_one_host_alone_can_be_fastest(predict: Predict) -> None:
     assert predict("--network", "100kbps, 1ms").startswith("4 hosts would not pay off")
 
 
+def test_a_fixed_global_batch_gets_its_own_verdict(predict: Predict) -> None:
+    """Four hosts then compute for 25 ms in a step, and one host needs no more steps than they do."""
+    fixed = r"If your script keeps it fixed, they (.*?): `.*?` is then (\S+) times as fast as one host"
+    verdict, speed_up = re.search(fixed, prose(predict("--network", "1000Gbps, 1us"))).groups()
+    assert verdict == "would pay off" and 3.9 < float(speed_up) <= 4
+    out = prose(predict("--network", "20Mbps, 100ms"))
+    verdict, speed_up = re.search(fixed, out).groups()
+    assert out.startswith("4 hosts would pay off") and verdict == "would not pay off" and float(speed_up) < 1
+
+
+def test_more_hosts_are_never_rated_lower_on_a_link_that_takes_no_time(
+    predict: Predict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(efficiency, "shipped", SHIPPED)
+    outputs = (prose(predict("--network", "100000Gbps, 0us", workers=hosts)) for hosts in (2, 3, 4, 5, 8, 16, 17))
+    speed_ups = [float(re.search(r"(\S+) times as fast as one host alone", out)[1]) for out in outputs]
+    assert speed_ups == sorted(set(speed_ups))
+
+
+def test_a_long_first_broadcast_is_named(predict: Predict) -> None:
+    """Gloo sends two copies of the 404 kB from the first of four hosts, and TCP takes 7 % of the link."""
+    assert "the first host broadcasts its own, which takes 13.9 s." in prose(predict("--network", "500kbps, 1ms"))
+    assert "broadcasts" not in predict("--network", "5Mbps, 1ms")
+
+
 def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(predict: Predict) -> None:
     assert "~" not in predict("--network", "20Mbps, 1ms, per_host=2", workers=8), "4 hosts are 4 workers"
     out = predict("--network", "20Mbps, 1ms", workers=7)

@@ -4,7 +4,7 @@ import pytest
 
 from relaxc.predict import efficiency
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, efficiency_of
-from relaxc.predict.efficiency import ALONE, Measurement, for_workers, measured
+from relaxc.predict.efficiency import ALONE, Measurement, for_workers, measured, of_one_host
 
 VALUES = {(2, "short"): (1.0, 1.0), (4, "short"): (0.9, 0.9, 0.9), (4, "long"): (0.6, 0.7), (16, "short"): (0.8, 0.8)}
 STEPS = {"short": 100, "long": 1000}
@@ -52,8 +52,8 @@ def test_the_autotuner_counts_the_long_tasks_for_any_number_of_workers(workers: 
     assert (found.with_basis, found.is_extrapolated) == (wanted, workers > 16)
 
 
-def test_one_host_alone_is_scaled_to_fewer_workers() -> None:
-    assert for_workers(ALONE, 6, depends_on_workers=True).median == pytest.approx(1 / (1 + 0.25 * 5 / 15))
+def test_one_host_alone_lies_between_its_measurements() -> None:
+    assert [of_one_host(workers).median for workers in (4, 8, 16, 31)] == pytest.approx([0.9, 0.85, 0.8, 2 / 3])
 
 
 def test_runs_of_one_task_give_no_efficiency() -> None:

@@ -99,7 +99,7 @@ def test_the_output_begins_with_its_answer(
     invent(monkeypatch)
     assert status([*PREDICT, "--network", network, "--", "true"]) == 0
     first, table, rest = (" ".join(part.split()) for part in capsys.readouterr().out.strip().split("\n\n", 2))
-    assert re.fullmatch(f"2 hosts {answer}", first), first
+    assert re.fullmatch(f"2 hosts {answer}", first.partition(" This assumes that the global batch")[0]), first
     assert "one host alone" in table and [each.split("_")[0] for each in commands_of(rest)] == commands
     assert ("late_" in table) == measured.suits_local_steps
 
