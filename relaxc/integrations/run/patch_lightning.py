@@ -93,9 +93,11 @@ class _Polls:
             self._steps += not trainer.fit_loop._should_accumulate()
             if self._batches >= self._most_batches or self._steps >= POLL_STEPS:
                 self.poll(trainer)
-        else:  # The next poll may come after the scheduler's kill, so the ranks act alone in a long validation.
+        else:
+            # The next poll may come after the scheduler's kill, so the ranks act alone. Slurm's signal reaches them
+            # all, and must not wait: a faster rank would enter the collectives that end the validation.
             for number, noted_at in list(self._noted.items()):
-                if time.monotonic() - noted_at > 2 * POLL_SECONDS:
+                if number != signal.SIGTERM or time.monotonic() - noted_at > 2 * POLL_SECONDS:
                     self._handle(trainer, number)
 
     def poll(self, trainer: Any, waits: bool = False) -> None:
@@ -127,7 +129,7 @@ class _Polls:
         with suppress(RuntimeError), blocking_all_timers():
             work.wait()
         batch_seconds, *signals = rows.amax(0).tolist()
-        self._most_batches = int(POLL_SECONDS / batch_seconds)
+        self._most_batches = int(POLL_SECONDS / max(batch_seconds, 1e-3))
         for number in filter(None, signals):
             self._handle(trainer, int(number))
 

@@ -72,14 +72,20 @@ def test_a_signal_to_one_rank_right_after_a_resume_ends_all_ranks() -> None:
     assert saved_steps("b.ckpt") == (8, 8)
 
 
-def test_slurm_requeues_the_job_once_if_its_signal_finds_the_ranks_in_different_steps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.parametrize(
+    ("case", "steps"),
+    [
+        ({"signals": {"0": 4, "1": 6}}, 7),
+        ({"signals": {"0": "validation", "1": "long validation"}, "validates": True}, 8),
+    ],
+    ids=["in other steps", "in a validation with a straggler"],
+)
+def test_slurm_requeues_the_job_once(case: dict, steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("scontrol").write_text('#!/bin/sh\necho "$@" >> calls\n')
     Path("scontrol").chmod(0o755)
     monkeypatch.setenv("PATH", str(Path.cwd()), prepend=os.pathsep)
-    fit("late_updates", {"signals": {"0": 4, "1": 6}, "on_slurm": True})
-    assert Path("calls").read_text() == "requeue 7\n" and saved_steps("hpc_ckpt_1.ckpt") == (7, 7)
+    fit("late_updates", case | {"on_slurm": True})
+    assert Path("calls").read_text() == "requeue 7\n" and saved_steps("hpc_ckpt_1.ckpt") == (steps, steps)
 
 
 @pytest.mark.parametrize("ranks", ["01", "0", "1"])

@@ -47,7 +47,8 @@ class Module(lightning.LightningModule):
             self.trainer._last_val_time = time.monotonic() - 7200
 
     def validation_step(self, _batch, index, dataloader_idx=0):
-        if self.signal in ("validation", "long validation"):
+        is_repeat = self.number == signal.SIGUSR1 and (index or self.current_epoch)  # Slurm sends its signal once.
+        if self.signal in ("validation", "long validation") and not is_repeat:
             os.kill(os.getpid(), self.number)
         if self.signal == "long validation" and index == 1:
             clock.now += 11
