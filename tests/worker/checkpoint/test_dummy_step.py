@@ -95,6 +95,21 @@ def test_the_step_of_another_library_creates_the_state(pool: Pool, name: str, ra
     pool.run(create_state, 2, name, rate)
 
 
+def state_after_a_trial_pass(rank: int, _workers: int, name: str) -> int:
+    model = loops.mlp()
+    relaxed = loops.plan(SPECS[name]).attach(model, optimizer := torch.optim.AdamW(model.parameters(), 0.01))
+    loops.backward(model, rank, 0)
+    optimizer.zero_grad()
+    _, saved = get_state_dict(model, optimizer)
+    relaxed.detach()
+    return sum("exp_avg" in each for each in saved["state"].values())
+
+
+@pytest.mark.parametrize("name", ["delayed_sgd", "local"])
+def test_a_backward_pass_that_probes_the_memory_does_not_hide_the_dummy_step(pool: Pool, name: str) -> None:
+    assert pool.run(state_after_a_trial_pass, 2, name) == [len(list(loops.mlp().parameters()))] * 2
+
+
 def train_with_zeros(rank: int, _workers: int, name: str, habit: str) -> None:
     model = loops.mlp()
     optimizer = (torch.optim.SGD if habit == "clears in place" else torch.optim.AdamW)(model.parameters(), 0.0)
