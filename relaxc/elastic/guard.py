@@ -21,13 +21,15 @@ iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, becaus
 class GradientGuard:
     """Replaces a non-finite or huge gradient by zeros before the plan or the optimizer reads it.
 
-    Its finite elements go too. They may be a spike, which the loop can't skip since it never sees the NaN.
+    Its finite elements go too. They may be a spike, which the loop can't skip since it never sees the NaN. So do the
+    other gradients of the step, unless another process shares them.
     With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
 
     def __init__(self, checked: CheckedModel) -> None:
         self.values = FiniteValues(checked.training, checked.parameters.local)
-        self._scaler = checked.training.scaler
+        self._scaler, self._parameters = checked.training.scaler, checked.parameters.tensors
+        self._has_exchanged_gradients = checked.manifest.exchanges_gradients
         self._flags: list[torch.Tensor] = []
         """For each gradient since the last call of `is_healthy`, whether it was finite."""
         self._faults = 0
@@ -38,6 +40,7 @@ class GradientGuard:
         self._gradients = connection.gradients
         self._programs = connection.programs
         self._name = name
+        self._shares_gradients = self._has_exchanged_gradients or connection.host is not None
         self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
         self._flags = []
 
@@ -69,6 +72,9 @@ class GradientGuard:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
+                for parameter in () if self._shares_gradients else self._parameters:
+                    if parameter.grad is not None:
+                        parameter.grad.zero_()
         if has_stepped and self._may_send() and not self.values.weights_are_finite():
             return self._request_state_transfer()
         return True

@@ -13,8 +13,6 @@ from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 LARGEST_ELEMENT = 2.0**64
 """The square of an element of this size overflows in f32."""
-LARGEST_GROWTH = 10
-"""A loop that skips must not apply a spike. So finite elements are zeroed too if their norm grows by this factor."""
 KINDS = (-1.0, 1.0, -math.inf, math.inf, math.nan)
 """The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others."""
 
@@ -44,37 +42,41 @@ def kind_of(value: float) -> int:
     return KINDS.index(math.nan) if math.isnan(value) else 2 * math.isinf(value) + (value > 0)
 
 
-def remove_bad_elements(gradients: Gradients, limit: float) -> tuple[BadElement | None, float]:
+def remove_bad_elements(gradients: Gradients, limit: float, was_bad: bool) -> tuple[BadElement | None, float]:
     """If the norm isn't finite, set the bad elements to zero, or all if the others reach `limit`.
 
-    Returns the worst element, and the next limit. This waits for the device.
+    The limit also holds if an earlier pass of the step `was_bad`. Returns the worst element, and the norm of what
+    remains. This waits for the device.
     """
-    if math.isfinite(norm := float(_norm(gradients.values(), 2))):
-        return None, LARGEST_GROWTH * norm or limit
-    peaks = torch.stack([gradient.abs().max() for gradient in gradients.values()])
-    parameter = list(gradients)[peaks.argmax()]  # NaN counts as the largest.
-    element = int(gradients[parameter].abs().argmax())
-    worst = BadElement(kind_of(float(gradients[parameter].flatten()[element])), parameter, element)
-    for gradient, peak in zip(gradients.values(), peaks.tolist(), strict=True):
-        if not peak < LARGEST_ELEMENT:
-            gradient.masked_fill_(~(gradient.abs() < LARGEST_ELEMENT), 0)
-    if (norm := float(_norm(gradients.values(), 2))) < limit:
-        return worst, LARGEST_GROWTH * norm or limit
+    worst, norm = None, float(_norm(gradients.values(), 2))
+    if not math.isfinite(norm):
+        peaks = torch.stack([gradient.abs().max() for gradient in gradients.values()])
+        parameter = list(gradients)[peaks.argmax()]  # NaN counts as the largest.
+        element = int(gradients[parameter].abs().argmax())
+        worst = BadElement(kind_of(float(gradients[parameter].flatten()[element])), parameter, element)
+        for gradient, peak in zip(gradients.values(), peaks.tolist(), strict=True):
+            if not peak < LARGEST_ELEMENT:
+                gradient.masked_fill_(~(gradient.abs() < LARGEST_ELEMENT), 0)
+        norm = float(_norm(gradients.values(), 2))
+    if norm < limit or not (worst or was_bad):
+        return worst, norm
     for gradient in gradients.values():
         gradient.zero_()
-    return worst, limit
+    return worst, 0.0
 
 
-def zero_unless_finite(gradients: Gradients) -> torch.Tensor:
-    """Set all elements to zero unless their norm is finite. Nothing waits for the device.
+def zero_unless_finite(gradients: Gradients, removed: torch.Tensor | None) -> torch.Tensor:
+    """Set all elements to zero if their norm isn't finite in this pass, or wasn't in an earlier pass of the step.
 
-    Returns the largest magnitude that was removed, or else 0, on the device.
+    Returns the largest magnitude of these passes, or else 0, on the device. `removed` is the result for the previous
+    pass. Nothing waits for the device.
     """
-    is_finite, peak = _norm(gradients.values(), 2).isfinite(), _norm(gradients.values(), math.inf)
+    peak = _norm(gradients.values(), math.inf).masked_fill(_norm(gradients.values(), 2).isfinite(), 0)
+    peak = peak if removed is None else torch.maximum(peak, removed)
     for part in _by_dtype(gradients.values()):
         integer = INTEGERS[part[0].itemsize]  # as a float, NaN times zero would be NaN
-        multiply_each([gradient.view(integer) for gradient in part], is_finite.to(integer))
-    return peak.masked_fill(is_finite, 0)
+        multiply_each([gradient.view(integer) for gradient in part], (peak == 0).to(integer))
+    return peak
 
 
 def _norm(gradients: Iterable[torch.Tensor], order: float) -> torch.Tensor:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 import torch
 
 from relaxc.base.log import warn_once
+from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, queue_last
+from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.base.torch_compat.sharded_parameter import local_gradient, local_shard
 from relaxc.model.parameters import change_mark
 from relaxc.plan.manifest import Manifest
@@ -53,6 +55,12 @@ class SkipDetector:
         self.passes_since_step += 1
         if self.passes_since_step == 2 and self._optimizers and self._has_uncapped_feedback:
             warn_once(UNCAPPED_FEEDBACK)
+        self._note_gradient()
+        if self._unused is not None and current_pass() != NO_PASS:
+            queue_last(self._note_gradient)  # DDP writes `.grad` once more, which must not look like zero_grad().
+
+    @never_compiled
+    def _note_gradient(self) -> None:
         gradients = ((p, p.grad) for p in self._awaited if p.grad is not None)
         unused = (UnusedGradient(p, weakref.ref(local_shard(g)), change_mark(g)) for p, g in gradients)
         self._unused = next(unused, None)

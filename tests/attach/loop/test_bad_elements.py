@@ -203,6 +203,55 @@ def test_a_long_series_of_corrupt_records_does_not_reach_the_weights(pool: Pool,
     assert max(pool.run(with_corrupt_records, 2, loop)) < 1
 
 
+def accumulating(rank: int, _workers: int, corrupt: tuple[float, float], prepare: Callable) -> tuple[bool, int]:
+    """Accumulate two batches without no_sync(), which have a corrupt target in one step of rank 1.
+
+    Returns whether the weights have stayed small, and the plan's iterations.
+    """
+    model = loops.mlp()
+    optimizer = loops.sgd(model, lr=0.01)
+    wrapper = relaxc.DistributedDataParallel(model, spec=loops.plan(FAMILIES["local"]))
+    for step in range(24):
+        optimizer.zero_grad()
+        for value in corrupt:
+            inputs, targets = loops.batch(rank, step)
+            if (rank, step) == (1, 5):
+                targets[0, :2] = torch.tensor([value, -999999 if value != 0 else 0])
+            loops.loss(wrapper, (inputs, targets)).backward()
+        if is_repaired(model, "skip"):
+            optimizer.step()
+        if step == 0:
+            prepare(wrapper.relaxed)
+    iterations = wrapper.relaxed.iterations
+    wrapper.detach()
+    return max(float(weight.abs().max()) for weight in loops.weights(model)) < 1, iterations
+
+
+@pytest.mark.parametrize("corrupt", [(math.nan, 1), (1, math.nan), (math.nan, 0)], ids=str)
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_a_spike_and_a_nan_may_come_in_any_passes_of_a_step(pool: Pool, corrupt: tuple, device: str) -> None:
+    assert pool.run(accumulating, 2, corrupt, as_on_a_gpu if device == "gpu" else id) == [(True, 24)] * 2
+
+
+def with_spike_in_another_tensor(rank: int, _workers: int) -> float:
+    model = Weights(damaged=torch.zeros(2), other=torch.zeros(2))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with same_members(2) as membership:
+        relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer, membership=membership)
+        for step in range(8):
+            values = (math.nan, 1e6) if (rank, step) == (1, 3) else (0.1, 0.1)
+            model({"damaged": torch.full((2,), values[0]), "other": torch.full((2,), values[1])}).backward()
+            if is_repaired(model, "skip"):
+                optimizer.step()
+            optimizer.zero_grad()
+        relaxed.detach()
+    return model.other.abs().max().item()
+
+
+def test_an_elastic_member_drops_all_local_gradients_of_a_bad_step(pool: Pool) -> None:
+    assert max(pool.run(with_spike_in_another_tensor, 2)) < 0.1
+
+
 def with_large_gradients(_rank: int, _workers: int) -> float:
     """Return a weight of a loop that repairs a NaN in each step, and whose other gradients are large from the start."""
     model = Weights(vector=torch.zeros(2))
