@@ -108,7 +108,7 @@ def family(folder, shards, spec):
         logs_as_plain_trainer(cluster, ["loss"], 0.05)
         logs_as_plain_trainer(cluster, ["num_input_tokens_seen"], 1e-9)
         # The hosts get their ranks in the order of their arrival, and choco can't resume from another rank's state.
-        must_restart = "choco" in spec and "the run continues from step" in cluster.log(1)
+        must_restart = "choco" in spec and "the checkpoint of rank 0" in cluster.log(1)
         assert ("starts anew" in cluster.log(0) + cluster.log(1)) == must_restart
 
 
