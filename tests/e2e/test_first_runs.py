@@ -59,10 +59,10 @@ def test_the_command_of_the_readme_switches_to_a_plan_and_keeps_it() -> None:
 
 @pytest.mark.optimized
 @pytest.mark.slow
-def test_with_a_warm_cache_and_slow_steps_the_run_switches_after_two_steps() -> None:
+def test_with_a_warm_cache_and_slow_steps_the_run_switches_after_three_steps() -> None:
     build_default_plans()
     output = run_command_of_readme("300kbps, 1ms", "the run switches")
-    assert "steps 1 to 2: torch's DDP" in output and "the run builds" not in output, output
+    assert "steps 1 to 3: torch's DDP" in output and "the run builds" not in output, output
 
 
 @pytest.mark.slow
