@@ -1,8 +1,10 @@
 """`GradientGuard`: zeroes a worker's NaN or Inf gradients in elastic training, so that they don't spread."""
 
+import math
 from collections.abc import Sequence
 
 import torch
+from torch.nn.utils import get_total_norm
 
 from relaxc.base.log import logger
 from relaxc.errors import ExchangeError
@@ -19,17 +21,18 @@ iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, becaus
 
 
 class GradientGuard:
-    """Replaces a non-finite or huge gradient by zeros before the plan or the optimizer reads it.
+    """Keeps a step with a non-finite or huge gradient from reaching the weights.
 
-    Its finite elements go too. They may be a spike, which the loop can't skip since it never sees the NaN. So do the
-    other gradients of the step, unless another process shares them.
+    The other gradients of such a step may be a spike, so all are zeroed before the update. Processes that share their
+    gradients must do so together. So they exchange the bad gradient as NaN, and their loops see it as with DDP.
+    If a plan shares only some gradients, just the bad one is zeroed, since the other workers can't always see it.
     With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
 
     def __init__(self, checked: CheckedModel) -> None:
         self.values = FiniteValues(checked.training, checked.parameters.local)
         self._scaler, self._parameters = checked.training.scaler, checked.parameters.tensors
-        self._has_exchanged_gradients = checked.manifest.exchanges_gradients
+        self._are_replicated = {body.has_replicated_gradient for body in checked.manifest.bodies}
         self._flags: list[torch.Tensor] = []
         """For each gradient since the last call of `is_healthy`, whether it was finite."""
         self._faults = 0
@@ -40,7 +43,8 @@ class GradientGuard:
         self._gradients = connection.gradients
         self._programs = connection.programs
         self._name = name
-        self._shares_gradients = self._has_exchanged_gradients or connection.host is not None
+        self._is_mixed = len(self._are_replicated) > 1
+        self._shares_all = not self._is_mixed and (True in self._are_replicated or connection.host is not None)
         self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
         self._flags = []
 
@@ -49,7 +53,7 @@ class GradientGuard:
         return self._scaler is not None and self._scaler.is_enabled() and self._gradients.scale >= 1
 
     def check_gradient(self, parameter: torch.Tensor) -> None:
-        """Zero `.grad` if it is bad, without waiting for the GPU. Runs before the plan gets it."""
+        """Overwrite `.grad` if it is bad, without waiting for the GPU. Runs before the plan gets it."""
         if parameter.grad is None or not is_plain(gradient := local_shard(parameter.grad).detach()):
             return
         is_bounded = _is_bounded(gradient)
@@ -57,7 +61,7 @@ class GradientGuard:
             return
         self._flags.append(is_bounded)
         if not self._scaler_skips:
-            gradient.masked_fill_(~is_bounded, 0)
+            gradient.masked_fill_(~is_bounded, math.nan if self._shares_all else 0)
 
     def is_healthy(self, has_stepped: bool) -> bool:
         """Return False if this worker needs the state of another worker. Called before and after the update.
@@ -65,19 +69,26 @@ class GradientGuard:
         Raises ExchangeError (RX0701) if this worker has had too many faults.
         """
         flags, self._flags = self._flags, []
-        if not _all(flags):
+        if had_bad_gradient := not _all(flags):
             if not self.values.all_are_finite():
                 return self._request_state_transfer()
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
-                for parameter in () if self._shares_gradients else self._parameters:
-                    if parameter.grad is not None:
-                        parameter.grad.zero_()
+        if not (has_stepped or self._is_mixed or self._scaler_skips):
+            self._zero_bad_step(had_bad_gradient)
         if has_stepped and self._may_send() and not self.values.weights_are_finite():
             return self._request_state_transfer()
         return True
+
+    def _zero_bad_step(self, had_bad_gradient: bool) -> None:
+        shards = (local_shard(parameter.grad) for parameter in self._parameters if parameter.grad is not None)
+        gradients = [shard for shard in shards if is_plain(shard) and shard.numel()]
+        is_bad = not get_total_norm(gradients, math.inf).isfinite() if self._shares_all else had_bad_gradient
+        if is_bad:
+            for gradient in gradients:
+                gradient.zero_()
 
     def end_iteration(self) -> None:
         if not self._had_fault:

@@ -15,6 +15,7 @@ from cases import short_or_full
 from families import FAMILIES
 from log_lines import warned
 from pool import Pool
+from pretended_hosts import on_host
 from same_members import same_members
 from torch import nn
 from weak_rows import Weights
@@ -233,23 +234,35 @@ def test_a_spike_and_a_nan_may_come_in_any_passes_of_a_step(pool: Pool, corrupt:
     assert pool.run(accumulating, 2, corrupt, as_on_a_gpu if device == "gpu" else id) == [(True, 24)] * 2
 
 
-def with_spike_in_another_tensor(rank: int, _workers: int) -> float:
+def with_spike_in_another_tensor(rank: int, workers: int, family: str, hosts: str, repair: str) -> float:
+    """Return the largest weight. Good steps alone take it to 0.08."""
     model = Weights(damaged=torch.zeros(2), other=torch.zeros(2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with same_members(2) as membership:
-        relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer, membership=membership)
+    with on_host(hosts, rank), same_members(workers) as membership:
+        relaxed = loops.plan(SPECS[family]).attach(model, optimizer, membership=membership)
         for step in range(8):
             values = (math.nan, 1e6) if (rank, step) == (1, 3) else (0.1, 0.1)
             model({"damaged": torch.full((2,), values[0]), "other": torch.full((2,), values[1])}).backward()
-            if is_repaired(model, "skip"):
-                optimizer.step()
+            if not is_repaired(model, repair):
+                optimizer.zero_grad()
+            optimizer.step()
             optimizer.zero_grad()
         relaxed.detach()
-    return model.other.abs().max().item()
+    return torch.cat([model.damaged, model.other]).abs().max().item()
 
 
-def test_an_elastic_member_drops_all_local_gradients_of_a_bad_step(pool: Pool) -> None:
-    assert max(pool.run(with_spike_in_another_tensor, 2)) < 0.1
+@pytest.mark.parametrize("repair", ["skip", "none"])
+@pytest.mark.parametrize(
+    ("family", "hosts"),
+    [
+        ("local", "ab"),
+        ("exact", "ab"),
+        *(pytest.param(family, "ab", marks=pytest.mark.slow) for family in ("compressed", "delayed")),
+        pytest.param("local", "aabb", marks=pytest.mark.slow),
+    ],
+)
+def test_elastic_training_applies_no_gradient_of_a_bad_step(pool: Pool, family: str, hosts: str, repair: str) -> None:
+    assert all(0.05 < each < 0.1 for each in pool.run(with_spike_in_another_tensor, len(hosts), family, hosts, repair))
 
 
 def with_large_gradients(_rank: int, _workers: int) -> float:
