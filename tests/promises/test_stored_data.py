@@ -93,6 +93,14 @@ def test_an_elastic_run_resumes_from_a_stored_run(pool: Pool, release: str, name
         assert shared.items() <= {key.rpartition("/")[0]: v for key, v in values_of(state, ("state/",)).items()}.items()
 
 
+@pytest.mark.parametrize("way", ["optimizer", "state_dict"])
+def test_a_run_of_0_12_0_with_large_weights_resumes(pool: Pool, way: str) -> None:
+    saved = read(file := STORED / "0.12.0" / "large_weights.pt.xz")
+    assert saved[0]["model"]["square.bias"].max() > 5000
+    for each, (_, later, log) in zip(saved, pool.run(resume, len(saved), file, "late_updates", way), strict=True):
+        assert "anew" not in log and torch.equal(later, each["later"])
+
+
 @pytest.mark.parametrize("way", ["optimizer", "state_dict", "member"])
 def test_the_scales_of_0_10_0_stay_and_the_missing_ones_are_measured(pool: Pool, way: str) -> None:
     """That release has scaled both sides of `square`, the 3 rows of `thin`, and nothing of the embedding `table`."""

@@ -100,6 +100,9 @@ class Training:
         self._passes = PASSES if file.startswith("accumulated/") else 1
         self._exchanges_each_pass = file.endswith(("exact", "compressed", "two_bits"))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125)
+        if file == "large_weights":  # as the biases of Pythia's attention
+            self.model.square.bias.data[:4] = 8192
+            self.optimizer = torch.optim.SGD(self.model.parameters(), lr=2**-7, weight_decay=0.125)
         if self._passes > 1:
             self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125 / PASSES, momentum=0.5)
             self.optimizer.register_step_post_hook(_count_step)
@@ -151,7 +154,7 @@ def run_and_save(rank: int, name: str, file: str, is_exchange: bool = False) -> 
 def _write_run(rank: int, workers: int, folder: Path, store: str) -> None:
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=workers)
     runs = [(name, name, False) for name in SPECS] + [("two_bits", "exchange", True), ("two_bits", "shapes", False)]
-    runs += [(name, f"accumulated/{name}", False) for name in SPECS]
+    runs += [(name, f"accumulated/{name}", False) for name in SPECS] + [("late_updates", "large_weights", False)]
     for name, file, is_exchange in (run for run in runs if WORKERS[run[0]] == workers):
         saved = run_and_save(rank, name, file, is_exchange)
         dist.all_gather_object(of_ranks := [None] * workers, copy.deepcopy(saved))

@@ -1,5 +1,6 @@
 """Two ranks that wait for each other in different calls of the plan get an error."""
 
+import time
 from threading import Thread
 from unittest.mock import patch
 
@@ -32,7 +33,10 @@ def load_and_average(rank: int, _workers: int, spec: str, loading_rank: int) -> 
 
     with logged() as lines, patch.object(deadlock, "STALL", 1e9), patch.object(failure_detector, "LONG_WAIT", 0.8):
         Thread(target=begin_search, daemon=True).start()
-        return loops.refused("RX0603", average), lines
+        with patch.object(failure_detector, "time", wraps=time) as clock:
+            error = loops.refused("RX0603", average)
+    assert not clock.sleep.called, "while the detector sleeps, it notices no lost worker"
+    return error, lines
 
 
 @pytest.mark.slow
