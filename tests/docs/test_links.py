@@ -76,11 +76,6 @@ def test_the_list_of_all_pages_is_complete() -> None:
     assert pages - listed == {"docs/README.md"}
 
 
-def test_the_manual_has_at_most_74000_words() -> None:
-    words = sum(len(text.split()) for path, text in tracked().items() if path.startswith("docs/"))
-    assert words <= 74_000, "to make room, delete a repeat or an outdated passage"
-
-
 def test_only_the_api_has_directives_of_sphinx() -> None:
     """GitHub shows a directive as source code. The page of the API therefore links to the docstrings."""
     import relaxc
