@@ -4,7 +4,6 @@ import math
 from collections.abc import Sequence
 
 import torch
-from torch.nn.utils import get_total_norm
 
 from relaxc.base.log import logger
 from relaxc.errors import ExchangeError
@@ -12,30 +11,39 @@ from relaxc.model.parameters import is_plain, local_shard
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import ProgramPlan
 from relaxc.worker.attach_results import CheckedModel, Connection
+from relaxc.worker.bad_elements import zero_unless_finite
 from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
 
 MAX_FAULTS = 100
 FAULTS_PER_STATE_TRANSFER = 25
 """A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds 1, and a good
-iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for it."""
+iteration subtracts 1. Another member's bad gradient adds 0.5, so that this other member ends first. A state transfer
+adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for it."""
 
 
 class GradientGuard:
-    """Keeps a step with a non-finite or huge gradient from reaching the weights.
+    """Keeps bad gradients from the loop and the weights, and says if this worker needs another member's state.
 
-    The other gradients of such a step may be a spike, so all are zeroed before the update. Processes that share their
-    gradients must do so together. So they exchange the bad gradient as NaN, and their loops see it as with DDP.
-    If a plan shares only some gradients, just the bad one is zeroed, since the other workers can't always see it.
+    A gradient is bad if its norm is NaN or at least LARGEST_NORM. The step's other gradients may then be a spike.
+    What is zeroed depends on the plan:
+
+    - With local gradients, this worker zeroes all its gradients before the update.
+    - If all gradients are averaged, the members must zero the same step. So the bad gradient is sent as NaN, and each
+      member zeroes all means before backward() returns.
+    - With any other plan, such a step would make the replicas differ. So only the bad gradient is zeroed.
+
     With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
 
     def __init__(self, checked: CheckedModel) -> None:
         self.values = FiniteValues(checked.training, checked.parameters.local)
         self._scaler, self._parameters = checked.training.scaler, checked.parameters.tensors
-        self._are_replicated = {body.has_replicated_gradient for body in checked.manifest.bodies}
+        self._manifest = checked.manifest
         self._flags: list[torch.Tensor] = []
         """For each gradient since the last call of `is_healthy`, whether it was finite."""
-        self._faults = 0
+        self._bad_mean: torch.Tensor | None = None
+        """The result of `zero_unless_finite` for the passes of this step."""
+        self._faults = 0.0
         self._had_fault = False
 
     def connect(self, connection: Connection, name: str) -> None:
@@ -43,10 +51,11 @@ class GradientGuard:
         self._gradients = connection.gradients
         self._programs = connection.programs
         self._name = name
-        self._is_mixed = len(self._are_replicated) > 1
-        self._shares_all = not self._is_mixed and (True in self._are_replicated or connection.host is not None)
+        self._sources = connection.sources
+        self._averages_all = not self._manifest.has_local_gradients
+        self._is_local = not (self._manifest.exchanges_gradients or self._programs.has_backward_stage)
         self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
-        self._flags = []
+        self._flags, self._bad_mean = [], None
 
     @property
     def _scaler_skips(self) -> bool:
@@ -61,34 +70,38 @@ class GradientGuard:
             return
         self._flags.append(is_bounded)
         if not self._scaler_skips:
-            gradient.masked_fill_(~is_bounded, math.nan if self._shares_all else 0)
+            gradient.masked_fill_(~is_bounded, math.nan if self._averages_all else 0)
+
+    def check_means(self) -> None:
+        """At the end of a backward pass, zero all means if some member has sent NaN in this step."""
+        if self._averages_all and not self._scaler_skips:
+            means = [source.grad.data for source in self._sources if source.grad is not None and source.grad.numel()]
+            self._bad_mean = zero_unless_finite(dict(enumerate(means)), self._bad_mean) if means else self._bad_mean
 
     def is_healthy(self, has_stepped: bool) -> bool:
         """Return False if this worker needs the state of another worker. Called before and after the update.
 
         Raises ExchangeError (RX0701) if this worker has had too many faults.
         """
-        flags, self._flags = self._flags, []
-        if had_bad_gradient := not _all(flags):
+        flags, bad_mean = self._flags, self._bad_mean
+        self._flags, self._bad_mean = [], None
+        if not _all(flags):
             if not self.values.all_are_finite():
                 return self._request_state_transfer()
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
-        if not (has_stepped or self._is_mixed or self._scaler_skips):
-            self._zero_bad_step(had_bad_gradient)
+                for parameter in self._parameters if self._is_local else ():
+                    if parameter.grad is not None:
+                        parameter.grad.zero_()
+        elif bad_mean is not None and bad_mean != 0:
+            if not self._faults:
+                logger.warning("%s has received NaN or Inf in the mean gradient, and uses zeros instead", self._name)
+            self._count_faults(0.5)
         if has_stepped and self._may_send() and not self.values.weights_are_finite():
             return self._request_state_transfer()
         return True
-
-    def _zero_bad_step(self, had_bad_gradient: bool) -> None:
-        shards = (local_shard(parameter.grad) for parameter in self._parameters if parameter.grad is not None)
-        gradients = [shard for shard in shards if is_plain(shard) and shard.numel()]
-        is_bad = not get_total_norm(gradients, math.inf).isfinite() if self._shares_all else had_bad_gradient
-        if is_bad:
-            for gradient in gradients:
-                gradient.zero_()
 
     def end_iteration(self) -> None:
         if not self._had_fault:
@@ -105,7 +118,7 @@ class GradientGuard:
         logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
         return False
 
-    def _count_faults(self, count: int) -> None:
+    def _count_faults(self, count: float) -> None:
         self._faults += count
         self._had_fault = True
         if self._faults > MAX_FAULTS:

@@ -18,6 +18,9 @@ class Recovery:
     def agree_on_abort(self, worker: BaseWorker) -> None:
         """Abort the step on all processes of this worker, or on none."""
 
+    def after_means(self) -> None:
+        """At the end of a backward pass that isn't aborted, when the gradients hold their means."""
+
     def before_step(self, worker: BaseWorker) -> None:
         """Before the plan's part of a step that is made or skipped."""
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -169,6 +170,29 @@ def always_nan(number: int, workers: int, port: int) -> str:
 def test_a_worker_that_has_no_finite_gradient_any_more_ends(pool: Pool) -> None:
     (message,) = pool.run(always_nan, 1, free_port())
     assert message.startswith("100: ") and "RX0701" in message
+
+
+def with_overflowing_mean(number: int, workers: int, port: int) -> tuple[int, list[str]]:
+    """The gradient is finite, but too large for the codec."""
+    membership, model = join(number, workers, port), torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    relaxed = loops.plan("fp16").attach(model, optimizer, membership=membership)
+
+    def train() -> None:
+        for _ in range(300):
+            optimizer.zero_grad()
+            model(torch.tensor([1e6])).backward()
+            optimizer.step()
+
+    with closing(membership), warned() as lines:
+        loops.refused("RX0701", train)
+    return relaxed.iterations, lines
+
+
+@pytest.mark.slow
+def test_a_run_whose_mean_is_never_finite_ends(pool: Pool) -> None:
+    for iterations, lines in pool.run(with_overflowing_mean, 2, free_port()):
+        assert iterations == 200 and "NaN or Inf in the mean gradient" in lines[0]
 
 
 # --- without elastic training

@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import cache
+from itertools import product
 from typing import NamedTuple
 from unittest.mock import Mock, patch
 
@@ -15,7 +16,6 @@ from cases import short_or_full
 from families import FAMILIES
 from log_lines import warned
 from pool import Pool
-from pretended_hosts import on_host
 from same_members import same_members
 from torch import nn
 from weak_rows import Weights
@@ -234,35 +234,46 @@ def test_a_spike_and_a_nan_may_come_in_any_passes_of_a_step(pool: Pool, corrupt:
     assert pool.run(accumulating, 2, corrupt, as_on_a_gpu if device == "gpu" else id) == [(True, 24)] * 2
 
 
-def with_spike_in_another_tensor(rank: int, workers: int, family: str, hosts: str, repair: str) -> float:
-    """Return the largest weight. Good steps alone take it to 0.08."""
+def with_spike_in_another_tensor(rank: int, workers: int, spec: str, repair: str, passes: int = 1) -> list[float]:
+    """Return the weights of a member. Good steps alone take each to -0.08. The spike comes in a step's last pass."""
     model = Weights(damaged=torch.zeros(2), other=torch.zeros(2))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with on_host(hosts, rank), same_members(workers) as membership:
-        relaxed = loops.plan(SPECS[family]).attach(model, optimizer, membership=membership)
-        for step in range(8):
-            values = (math.nan, 1e6) if (rank, step) == (1, 3) else (0.1, 0.1)
-            model({"damaged": torch.full((2,), values[0]), "other": torch.full((2,), values[1])}).backward()
-            if not is_repaired(model, repair):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1 / passes)
+    with same_members(workers) as membership:
+        relaxed = loops.plan(spec).attach(model, optimizer, membership=membership)
+        for step, part in product(range(8), range(passes)):
+            given = {"damaged": torch.full((2,), 0.1), "other": torch.full((2,), 0.1)}
+            if (rank, step) == (1, 3):
+                given["damaged"][0] = math.nan if part == 0 else 0.1
+                given["other"][0] = 1e6 if part == passes - 1 else 0.1
+            model(given).backward()
+            if part == passes - 1:
+                if is_repaired(model, repair):
+                    optimizer.step()
                 optimizer.zero_grad()
-            optimizer.step()
-            optimizer.zero_grad()
+        assert relaxed.iterations == 8
+        weights = torch.cat([model.damaged, model.other]).tolist()
         relaxed.detach()
-    return torch.cat([model.damaged, model.other]).abs().max().item()
+    return weights
 
 
-@pytest.mark.parametrize("repair", ["skip", "none"])
+@pytest.mark.parametrize("repair", ["skip", "nan_to_num"])
 @pytest.mark.parametrize(
-    ("family", "hosts"),
+    ("spec", "passes"),
     [
-        ("local", "ab"),
-        ("exact", "ab"),
-        *(pytest.param(family, "ab", marks=pytest.mark.slow) for family in ("compressed", "delayed")),
-        pytest.param("local", "aabb", marks=pytest.mark.slow),
+        (SPECS["local"], 1),
+        (SPECS["exact"], 2),
+        *(pytest.param(spec, 1, marks=pytest.mark.slow) for spec in ("two_bits", SPECS["delayed"], "low_rank")),
     ],
 )
-def test_elastic_training_applies_no_gradient_of_a_bad_step(pool: Pool, family: str, hosts: str, repair: str) -> None:
-    assert all(0.05 < each < 0.1 for each in pool.run(with_spike_in_another_tensor, len(hosts), family, hosts, repair))
+def test_elastic_training_applies_no_gradient_of_a_bad_step(pool: Pool, spec: str, passes: int, repair: str) -> None:
+    for weights in pool.run(with_spike_in_another_tensor, 2, spec, repair, passes):
+        assert all(-0.1 < each < -0.05 for each in weights)
+
+
+@pytest.mark.slow
+def test_a_bad_step_in_a_shared_warm_up_leaves_the_members_equal(pool: Pool) -> None:
+    first, second = pool.run(with_spike_in_another_tensor, 2, "post_local_sgd", "clip by value")
+    assert first == second
 
 
 def with_large_gradients(_rank: int, _workers: int) -> float:
