@@ -86,7 +86,7 @@ def test_a_named_spec_ignores_the_name_of_the_optimizer(pool: Pool) -> None:
 
 
 def test_the_guide_has_the_names() -> None:
-    (sentence,) = re.findall(r"base class, in any case\. (.*)", (ROOT / "docs/how-to/run.md").read_text())
+    (sentence,) = re.findall(r"The name must contain (.*)", (ROOT / "docs/how-to/run.md").read_text())
     matrix = {name: traits for name, traits in TRAITS.items() if Trait.MATRIX in traits}
     for are_words, part in zip((False, True), sentence.lower().split("the whole word"), strict=True):
         named = {name for name, traits in matrix.items() if (Trait.WHOLE_WORD in traits) == are_words}
