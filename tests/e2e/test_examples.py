@@ -31,6 +31,8 @@ EXPECTED = {
     "fine_tune": {"attached four_bits on 2 workers": 1},
 }
 """For some examples, how often their output has a text."""
+MARKS = {"fine_tune": (pytest.mark.optimized, pytest.mark.real_clock)}
+"""The fine-tuning needs both cores for minutes, so beside other tests it would count as a hang."""
 
 
 def printed_commands(name: str) -> str:
@@ -90,9 +92,7 @@ def test_an_example_prints_a_command_that_runs_it(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.every_case
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.optimized if name == "fine_tune" else ()) for name in SCRIPTS]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in SCRIPTS])
 def test_an_example_trains_with_its_printed_commands(name: str) -> None:
     if name == "fine_tune":
         skip_without_model("distilbert/distilgpt2")
