@@ -31,6 +31,9 @@ class Recorder:
         self._store, self._requests = store, requests
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
+        if name in ("list_keys", "delete_key"):  # Rank 0 deletes old views in the background, whenever it gets to it.
+            return getattr(self._store, name)
+
         def request(key: Any, *arguments: Any) -> Any:
             if "absent" not in str(key):  # only a worker that has waited for long looks there
                 self._requests.add((name, str(key)))
