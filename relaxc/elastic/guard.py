@@ -1,7 +1,7 @@
 """`GradientGuard`: zeroes a worker's NaN or Inf gradients in elastic training, so that they don't spread."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable
 
 import torch
 
@@ -9,28 +9,27 @@ from relaxc.base.log import logger
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import is_plain, local_shard
 from relaxc.plan.enums import OperationKind, Stage
-from relaxc.plan.manifest import ProgramPlan
-from relaxc.worker.attach_results import CheckedModel, Connection
-from relaxc.worker.bad_elements import zero_unless_finite
+from relaxc.plan.manifest import PathPlan, ProgramPlan
+from relaxc.worker.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.worker.bad_elements import Gradients, zero_unless_finite
 from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
 
 MAX_FAULTS = 100
+"""Stops a member that keeps producing bad values: it raises RX0701 when its count of faults exceeds this limit. An
+iteration with a bad gradient adds 1, and a good iteration subtracts 1. A bad mean adds only 0.5, so that the member
+that has caused it fails first."""
 FAULTS_PER_STATE_TRANSFER = 25
-"""A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds 1, and a good
-iteration subtracts 1. Another member's bad gradient adds 0.5, so that this other member ends first. A state transfer
-adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for it."""
+"""A state transfer counts more, because all members stop for it."""
 
 
 class GradientGuard:
     """Keeps bad gradients from the loop and the weights, and says if this worker needs another member's state.
 
-    A gradient is bad if its norm is NaN or at least LARGEST_NORM. The step's other gradients may then be a spike.
-    What is zeroed depends on the plan:
+    A gradient is bad if its norm is NaN or at least LARGEST_NORM. The step's other gradients may then be finite but far
+    too large (a spike), so they are zeroed too.
 
-    - With local gradients, this worker zeroes all its gradients before the update.
-    - If all gradients are averaged, the members must zero the same step. So the bad gradient is sent as NaN, and each
-      member zeroes all means before backward() returns.
-    - With any other plan, such a step would make the replicas differ. So only the bad gradient is zeroed.
+    To stay identical, all members must discard the same averaged gradients, and some may have been sent already. So the
+    bad gradient and all later ones are sent as NaN, and a member that finds NaN in a mean zeroes all its means.
 
     With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
     """
@@ -38,64 +37,94 @@ class GradientGuard:
     def __init__(self, checked: CheckedModel) -> None:
         self.values = FiniteValues(checked.training, checked.parameters.local)
         self._scaler, self._parameters = checked.training.scaler, checked.parameters.tensors
-        self._manifest = checked.manifest
-        self._flags: list[torch.Tensor] = []
-        """For each gradient since the last call of `is_healthy`, whether it was finite."""
+        self._is_good: torch.Tensor | None = None
+        """Whether no gradient of this step was bad. On the CPU, it is None until one is."""
         self._bad_mean: torch.Tensor | None = None
-        """The result of `zero_unless_finite` for the passes of this step."""
+        """The result of `zero_unless_finite` for the means of this step."""
         self._faults = 0.0
         self._had_fault = False
 
-    def connect(self, connection: Connection, name: str) -> None:
+    def connect(self, scheduled: ScheduledPlan, connection: Connection, name: str) -> None:
         """Use the engines of a new view. `name` is this worker's name in the log."""
         self._gradients = connection.gradients
         self._programs = connection.programs
         self._name = name
         self._sources = connection.sources
-        self._averages_all = not self._manifest.has_local_gradients
-        self._is_local = not (self._manifest.exchanges_gradients or self._programs.has_backward_stage)
+        bodies = (scheduled.manifest.bodies[index] for index in scheduled.schedule.bodies)
+        averaged = {p for p, b in zip(self._parameters, bodies, strict=True) if b.has_replicated_gradient or b.gradient}
+        self._sent = averaged | self._with_path(lambda path: path.overlaps)
+        """The parameters whose gradients may leave this worker during a backward pass."""
+        self._exchanged = averaged | self._with_path(lambda path: bool(path.stage(Stage.BACKWARD)))
+        """The parameters whose gradients may hold the result of an exchange after a backward pass."""
         self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
-        self._flags, self._bad_mean = [], None
+        self._is_good = self._bad_mean = None
+
+    def _with_path(self, test: Callable[[PathPlan], bool]) -> set[torch.Tensor]:
+        """Return the parameters of the programs that have a path for which `test` is true."""
+        groups = (group for group in self._programs.lockstep_groups if any(map(test, group.program.paths)))
+        return {self._parameters[index] for group in groups for bucket in group.buckets for index in bucket.sources}
 
     @property
     def _scaler_skips(self) -> bool:
         return self._scaler is not None and self._scaler.is_enabled() and self._gradients.scale >= 1
 
-    def check_gradient(self, parameter: torch.Tensor) -> None:
-        """Overwrite `.grad` if it is bad, without waiting for the GPU. Runs before the plan gets it."""
+    def mark_if_bad(self, parameter: torch.Tensor) -> None:
+        """Overwrite `.grad` if it, or an earlier gradient of this step, is bad. Doesn't wait for the GPU."""
         if parameter.grad is None or not is_plain(gradient := local_shard(parameter.grad).detach()):
             return
-        is_bounded = _is_bounded(gradient)
-        if gradient.is_cpu and is_bounded:
+        is_good = _is_bounded(gradient)
+        if self._is_good is not None:
+            is_good &= self._is_good.to(gradient.device)
+        if gradient.is_cpu and is_good:
             return
-        self._flags.append(is_bounded)
+        self._is_good = is_good
         if not self._scaler_skips:
-            gradient.masked_fill_(~is_bounded, math.nan if self._averages_all else 0)
+            gradient.masked_fill_(~is_good, math.nan if parameter in self._sent else 0)
 
-    def check_means(self) -> None:
-        """At the end of a backward pass, zero all means if some member has sent NaN in this step."""
-        if self._averages_all and not self._scaler_skips:
-            means = [source.grad.data for source in self._sources if source.grad is not None and source.grad.numel()]
-            self._bad_mean = zero_unless_finite(dict(enumerate(means)), self._bad_mean) if means else self._bad_mean
+    def zero_unsent_if_bad(self) -> None:
+        """At the end of a backward pass, zero the unsent gradients of a bad step, before a program reads them."""
+        if self._is_good is not None and not self._scaler_skips:
+            for gradient in self._of_pass(are_sent=False).values():
+                gradient.masked_fill_(~self._is_good.to(gradient.device), 0)
+
+    def zero_means_if_bad(self) -> None:
+        """After the programs' part of a backward pass, zero the means if some member has sent NaN in this step."""
+        if not self._scaler_skips and (means := self._of_pass(are_sent=True)):
+            self._bad_mean = zero_unless_finite(means, self._bad_mean)
+
+    def zero_with_other_shards(self, on_any_shard: Callable[[bool], bool]) -> None:
+        """Before a step, zero this shard's gradients if any shard had a bad one. All shards must call this."""
+        if not on_any_shard(not self._scaler_skips and (self._has_bad_gradient or bool(self._bad_mean))):
+            return
+        # The other members keep their means unless these had NaN, so this member must keep them too.
+        kept = set() if on_any_shard(bool(self._bad_mean)) else self._exchanged
+        for parameter in self._parameters:
+            if parameter.grad is not None and parameter not in kept:
+                parameter.grad.zero_()
+
+    def _of_pass(self, are_sent: bool) -> Gradients:
+        gradients = ((i, s.grad) for i, s in enumerate(self._sources) if (s.parameter in self._sent) == are_sent)
+        return {index: g.data for index, g in gradients if g is not None and g.numel() and is_plain(g)}
+
+    @property
+    def _has_bad_gradient(self) -> bool:
+        return self._is_good is not None and not self._is_good
 
     def is_healthy(self, has_stepped: bool) -> bool:
         """Return False if this worker needs the state of another worker. Called before and after the update.
 
         Raises ExchangeError (RX0701) if this worker has had too many faults.
         """
-        flags, bad_mean = self._flags, self._bad_mean
-        self._flags, self._bad_mean = [], None
-        if not _all(flags):
+        has_bad_gradient, has_bad_mean = self._has_bad_gradient, bool(self._bad_mean)
+        self._is_good = self._bad_mean = None
+        if has_bad_gradient:
             if not self.values.all_are_finite():
                 return self._request_state_transfer()
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
-                for parameter in self._parameters if self._is_local else ():
-                    if parameter.grad is not None:
-                        parameter.grad.zero_()
-        elif bad_mean is not None and bad_mean != 0:
+        elif has_bad_mean:
             if not self._faults:
                 logger.warning("%s has received NaN or Inf in the mean gradient, and uses zeros instead", self._name)
             self._count_faults(0.5)
@@ -135,9 +164,3 @@ def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
     dtype = torch.float32 if tensor.dtype == torch.float16 else None
     bounded: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), dtype=dtype) < LARGEST_NORM
     return bounded
-
-
-def _all(flags: Sequence[torch.Tensor]) -> bool:
-    """Whether all flags are true. The CPU waits once for a device."""
-    on_device = [flag for flag in flags if not flag.is_cpu]
-    return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))

@@ -18,6 +18,9 @@ class Recovery:
     def agree_on_abort(self, worker: BaseWorker) -> None:
         """Abort the step on all processes of this worker, or on none."""
 
+    def before_programs(self) -> None:
+        """At the end of a backward pass that isn't aborted, before the programs read the gradients."""
+
     def after_means(self) -> None:
         """At the end of a backward pass that isn't aborted, when the gradients hold their means."""
 

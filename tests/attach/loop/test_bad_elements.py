@@ -236,33 +236,40 @@ def test_a_spike_and_a_nan_may_come_in_any_passes_of_a_step(pool: Pool, corrupt:
 
 def with_spike_in_another_tensor(rank: int, workers: int, spec: str, repair: str, passes: int = 1) -> list[float]:
     """Return the weights of a member. Good steps alone take each to -0.08. The spike comes in a step's last pass."""
-    model = Weights(damaged=torch.zeros(2), other=torch.zeros(2))
+    model = Weights(bias=torch.zeros(2), damaged=torch.zeros(2, 2), last=torch.zeros(2, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1 / passes)
     with same_members(workers) as membership:
         relaxed = loops.plan(spec).attach(model, optimizer, membership=membership)
         for step, part in product(range(8), range(passes)):
-            given = {"damaged": torch.full((2,), 0.1), "other": torch.full((2,), 0.1)}
-            if (rank, step) == (1, 3):
-                given["damaged"][0] = math.nan if part == 0 else 0.1
-                given["other"][0] = 1e6 if part == passes - 1 else 0.1
+            is_corrupt = (rank, step) == (1, 3)
+            value = 1e6 if is_corrupt and part == passes - 1 else 0.1
+            given = {name: torch.full_like(weight, value) for name, weight in model.named_parameters()}
+            if is_corrupt and part == 0:
+                given["damaged"][0, 0] = math.nan
             model(given).backward()
             if part == passes - 1:
                 if is_repaired(model, repair):
                     optimizer.step()
                 optimizer.zero_grad()
-        assert relaxed.iterations == 8
-        weights = torch.cat([model.damaged, model.other]).tolist()
+        assert relaxed.iterations == 8 or spec == SPECS["asynchronous"]
+        weights = torch.cat([weight.flatten() for weight in loops.weights(model)]).tolist()
         relaxed.detach()
     return weights
 
 
+ONLY_VECTORS_AVERAGED = "relax gradients for ndim < 2\nrelax with local_sgd { period = 4 }"
+OTHER_SPECS = [SPECS[family] for family in ("compressed", "delayed", "diloco", "streaming", "gossip", "asynchronous")]
+OTHER_SPECS += ["low_rank", "post_local_sgd", "gossipgrad", "gradient_tracking"]
+
+
+@pytest.mark.every_case
 @pytest.mark.parametrize("repair", ["skip", "nan_to_num"])
 @pytest.mark.parametrize(
     ("spec", "passes"),
     [
         (SPECS["local"], 1),
         (SPECS["exact"], 2),
-        *(pytest.param(spec, 1, marks=pytest.mark.slow) for spec in ("two_bits", SPECS["delayed"], "low_rank")),
+        *(pytest.param(spec, 1, marks=pytest.mark.slow) for spec in [*OTHER_SPECS, ONLY_VECTORS_AVERAGED]),
     ],
 )
 def test_elastic_training_applies_no_gradient_of_a_bad_step(pool: Pool, spec: str, passes: int, repair: str) -> None:
