@@ -14,6 +14,7 @@ from benchmarks.convergence.results import RESULTS, hash_of
 from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.end_to_end.baselines.settings import RELAXC_RESULTS
+from benchmarks.end_to_end.baselines.tasks import TEST_TASKS
 from benchmarks.support import identity
 from benchmarks.support.identity import AUTOMATIC, fingerprint
 from benchmarks.support.results import Results, Row
@@ -36,7 +37,11 @@ def test_no_run_is_stale_unless_its_study_names_its_own_version() -> None:
 
 @pytest.mark.parametrize(
     ("path", "tasks"),
-    [(RESULTS.path, TASKS.values()), (RELAXC_RESULTS.path, TASKS.values()), (periods.RESULTS, periods.PERIOD_TASKS)],
+    [
+        (RESULTS.path, TASKS.values()),
+        (RELAXC_RESULTS.path, [*TASKS.values(), *TEST_TASKS]),
+        (periods.RESULTS, periods.PERIOD_TASKS),
+    ],
     ids=["convergence", "baselines", "periods"],
 )
 def test_no_step_count_is_stale(path: Path, tasks: Iterable[Task]) -> None:
