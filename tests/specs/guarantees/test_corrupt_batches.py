@@ -8,6 +8,7 @@ import pytest
 import torch
 from guarantees import (
     DDP,
+    ENTRY_POINTS,
     RECOMMENDED,
     WORKERS,
     Network,
@@ -79,6 +80,29 @@ def test_a_corrupt_batch_costs_about_one_step(pool: Pool, spec: str, corruption:
 def test_the_same_holds_in_elastic_training(pool: Pool, spec: str, corruption: str) -> None:
     skip_if_lacked(spec, "corrupt batches")
     check(pool, spec, "elastic", corruption)
+
+
+def largest_weight(rank: int, _workers: int, spec: str, entry_point: str) -> float:
+    """Train with SGD and without clipping. One record has a missing target and a huge one, and the loop skips it."""
+    module = Network("hidden")
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
+    with distributed(module, optimizer, spec, entry_point) as model:
+        for step in steps_of(spec, 2 * CORRUPT_STEP):
+            tokens, targets = batch(rank, step)
+            if (rank, step) == (1, CORRUPT_STEP):
+                targets[0, :2] = torch.tensor([math.nan, -1e9])
+            nn.functional.mse_loss(model(tokens), targets).backward()
+            if not nn.utils.get_total_norm([weight.grad for weight in module.parameters()]).isfinite():
+                optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
+    return max(float(weight.detach().abs().max()) for weight in module.parameters())
+
+
+@pytest.mark.parametrize(("spec", "entry_point"), cases(ENTRY_POINTS, of_others=["wrapper"]))
+def test_a_spike_beside_a_nan_does_not_reach_the_weights(pool: Pool, spec: str, entry_point: str) -> None:
+    skip_if_lacked(spec, "corrupt batches")
+    assert max(pool.run(largest_weight, WORKERS, spec, entry_point)) < 2
 
 
 def norms_after_a_spike(rank: int, _workers: int, spec: str, spike: int) -> list[float]:
