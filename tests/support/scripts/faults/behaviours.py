@@ -102,6 +102,8 @@ def train(job, log):
     model, optimizer, relaxed = attach(job)
     for _ in range(3):
         step(model, optimizer, job["rank"])
+    # If a worker stopped before it has sent its flags, the others would wait for these, and not in an exchange.
+    relaxed._worker._unused_parameters.drain()
     control.wait_until_all_are_ready(job, relaxed)
     is_ready = True
     if "timeout" in job:
