@@ -44,7 +44,7 @@ VECTORS_OF_FITTED = re.compile(r"i < n; \+\+i\) (\{|bins\[i\] =)|place_mask\(|ke
 """Matches the loops of the field `fitted` that must be vectorized. Its other loops go over masks, bins and lists."""
 PROCESSORS = ("x86-64-v3", "x86-64-v4")
 """Processors with AVX2 and with AVX-512. Nothing is run, so the result does not depend on this machine."""
-SPARSE = {"topk", "dct"}
+SPARSE = {"topk", "dct", "largest_signs"}
 DENSE = [*sorted({path.stem for path in (folder("specs") / "codecs").glob("*.relax")} - SPARSE), "2bit"]
 
 

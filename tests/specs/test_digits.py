@@ -18,7 +18,7 @@ WORKERS = 3
 ITERATIONS = 250
 BAR = 0.92
 BARS = {"gossipgrad": 0.85} | dict.fromkeys(
-    ("dgc", "easgd", "gasloc", "late_signs", "majority_vote", "sparseloco"), 0.9
+    ("dgc", "easgd", "gasloc", "late_signs", "late_sparse", "majority_vote", "sparse_vocabulary", "sparseloco"), 0.9
 )
 """Plain data-parallel training reaches 0.942.
 

@@ -126,9 +126,16 @@ def with_rare_tokens(rank: int, workers: int, spec: str, period: int, is_for_all
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("period", "is_for_all"), [(100, True), (20, False)], ids=["rare", "on one worker"])
-def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, period: int, is_for_all: bool) -> None:
-    specs = (UNWEIGHTED, "late_updates")
+@pytest.mark.parametrize(
+    ("specs", "period", "is_for_all"),
+    [
+        ((UNWEIGHTED, "late_updates"), 100, True),
+        ((UNWEIGHTED, "late_updates"), 20, False),
+        (("relax with late_sparse { part = 10% }", "late_sparse --set part=10%"), 100, True),
+    ],
+    ids=["rare", "on one worker", "rare with late_sparse"],
+)
+def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, specs: tuple, period: int, is_for_all: bool) -> None:
     with_own_moments, with_the_spec = (pool.run(with_rare_tokens, 2, spec, period, is_for_all)[0] for spec in specs)
     assert abs(with_the_spec) < with_own_moments / 3
 
