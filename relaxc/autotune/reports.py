@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
-from relaxc.autotune.traffic import ExchangeSize, device_for
+from relaxc.autotune.traffic import ExchangeSize
 from relaxc.base.torch_compat.distributed import PrefixStore, default_group, default_store, timeout_of
 from relaxc.comm.collectives import own_calls
 from relaxc.comm.failure import first_line
@@ -26,6 +26,7 @@ from relaxc.comm.failure_detector import host_id
 from relaxc.comm.poller import Poller
 from relaxc.comm.rendezvous import Rendezvous, measure_latency, own_client, to_timedelta
 from relaxc.comm.store_reads import peek
+from relaxc.model.parameters import device_for
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two polls of the store. The pause doubles after each poll."""

@@ -13,6 +13,7 @@ from relaxc.autotune.times import TypicalStep
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
+from relaxc.model.parameters import device_for
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts_as_workers import Placement
 from relaxc.plan.schedule.mean_bytes import all_reduce_bytes, broadcast_bytes
@@ -61,11 +62,6 @@ def _may_have_direct_link(gpu: int) -> bool:
     """Return whether a GPU can access the memory of another GPU. A process that sees only one GPU assumes so."""
     others = [index for index in range(torch.cuda.device_count()) if index != gpu]
     return not others or any(torch.cuda.can_device_access_peer(gpu, other) for other in others)
-
-
-def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
-    """Return a device whose tensors `group` can send. NCCL can't send the gradients that a library has offloaded."""
-    return preferred if f"{preferred.type}:" in dist.get_backend_config(group) else torch.device("cuda")
 
 
 def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = None) -> int:

@@ -19,7 +19,7 @@ from relaxc.autotune.observer import ObservedModel
 from relaxc.autotune.period_advice import PeriodAdvice
 from relaxc.autotune.summary import PlanPeriod
 from relaxc.autotune.times import typical_step
-from relaxc.autotune.traffic import device_for, find_layout, gradient_bytes
+from relaxc.autotune.traffic import find_layout, gradient_bytes
 from relaxc.autotune.watched_model import WatchedModel
 from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
@@ -30,7 +30,7 @@ from relaxc.comm.replicas import Replicas
 from relaxc.errors import ModelError
 from relaxc.integrations.find_optimizers import find_matrix_optimizer, find_optimizers
 from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
-from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
+from relaxc.model.parameters import ModelParameters, device_for, read_parameters, shard_of
 from relaxc.model.training_objects import parameters_of
 from relaxc.predict.efficiency import DDP
 from relaxc.worker.setup.argument_checks import trains_torchscript

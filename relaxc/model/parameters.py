@@ -112,6 +112,18 @@ def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
     return values
 
 
+def sum_over_replica(value: torch.Tensor, parameters: ModelParameters) -> torch.Tensor:
+    """Return the sum of `value` over the ranks of this worker. Collective for these ranks. It may overwrite `value`."""
+    for group in _groups_of(parameters):
+        dist.all_reduce(value := value.to(device_for(group, value.device)), group=group)
+    return value.to(parameters.device)
+
+
+def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
+    """Return a device whose tensors `group` can send. NCCL can't send the gradients that a library has offloaded."""
+    return preferred if f"{preferred.type}:" in dist.get_backend_config(group) else torch.device("cuda")
+
+
 def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | None) -> list[Any]:
     """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
     sharded = (*sharded_parameters(model), *(p for p in all_parameters(model) if _unsharded_shape(p) is not None))

@@ -13,8 +13,9 @@ from relaxc.base.torch_compat.tensors import multiply_each, norm_of_each
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 LARGEST_ELEMENT = 2.0**64
 """The square of an element of this size overflows in f32."""
-KINDS = (-1.0, 1.0, -math.inf, math.inf, math.nan)
-"""The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others."""
+KINDS = (0.0, -1.0, 1.0, -math.inf, math.inf, math.nan)
+"""The kinds of bad elements, as multiples of the largest finite number. A loop may clip some kinds, and skip others.
+Kind 0 says that the element is in another shard or optimizer of the worker."""
 
 Gradients = Mapping[int, torch.Tensor]
 """Gradients by the indices of their parameters."""
@@ -27,19 +28,18 @@ class BadElement(NamedTuple):
     parameter: int = 0
     element: int = 0
 
-    def write(self, gradients: Gradients) -> None:
-        view = self.view(gradients)
-        view.fill_(KINDS[self.kind] * torch.finfo(view.dtype).max)
-
-    def view(self, gradients: Gradients) -> torch.Tensor:
-        """Return this element, or the first one of all if this worker has no gradient for its parameter."""
+    def write(self, gradients: Gradients, erases: bool = False) -> None:
+        """Write this element, or zero. If its parameter has no gradient, write the first element of all."""
         has_gradient = self.parameter in gradients
         gradient = gradients[self.parameter] if has_gradient else next(iter(gradients.values()))
-        return gradient[np.unravel_index(self.element if has_gradient else 0, gradient.shape)]
+        if self.kind:
+            view = gradient[np.unravel_index(self.element if has_gradient else 0, gradient.shape)]
+            view.fill_(0 if erases else KINDS[self.kind] * torch.finfo(view.dtype).max)
 
 
 def kind_of(value: float) -> int:
-    return KINDS.index(math.nan) if math.isnan(value) else 2 * math.isinf(value) + (value > 0)
+    """Return the index into KINDS for a bad value. The value 1 stands for an element elsewhere."""
+    return KINDS.index(math.nan) if math.isnan(value) else (value != 1) * (1 + 2 * math.isinf(value) + (value > 0))
 
 
 def remove_bad_elements(gradients: Gradients, limit: float, was_bad: bool) -> tuple[BadElement | None, float]:
@@ -65,13 +65,23 @@ def remove_bad_elements(gradients: Gradients, limit: float, was_bad: bool) -> tu
     return worst, 0.0
 
 
-def zero_unless_finite(gradients: Gradients, removed: torch.Tensor | None) -> torch.Tensor:
+def bad_peak(gradients: Gradients) -> torch.Tensor:
+    """Return the largest magnitude if the norm isn't finite, or else 0. Nothing waits for a GPU."""
+    norm = _norm(gradients.values(), 2)
+    if norm.is_cpu and norm.isfinite():  # saves a pass over the gradients
+        return norm.zero_()
+    return _norm(gradients.values(), math.inf).masked_fill(norm.isfinite(), 0)
+
+
+def zero_unless_finite(
+    gradients: Gradients, removed: torch.Tensor | None, peak: torch.Tensor | None = None
+) -> torch.Tensor:
     """Set all elements to zero if their norm isn't finite in this pass, or wasn't in an earlier pass of the step.
 
-    Returns the largest magnitude of these passes, or else 0, on the device. `removed` is the result for the previous
-    pass. Nothing waits for the device.
+    Returns the largest `bad_peak` of these passes. `removed` is the result for the previous pass, and `peak` replaces
+    the `bad_peak` of this one. Nothing waits for the device.
     """
-    peak = _norm(gradients.values(), math.inf).masked_fill(_norm(gradients.values(), 2).isfinite(), 0)
+    peak = bad_peak(gradients) if peak is None else peak
     peak = peak if removed is None else torch.maximum(peak, removed)
     for part in _by_dtype(gradients.values()):
         integer = INTEGERS[part[0].itemsize]  # as a float, NaN times zero would be NaN

@@ -300,11 +300,52 @@ def test_a_loop_that_repairs_each_step_trains_with_gradients_of_any_size(pool: P
     assert pool.run(with_large_gradients, 2) == pytest.approx([1, 1])
 
 
+def with_two_optimizers(rank: int, _workers: int) -> float:
+    """Return the largest weight. One batch gives the first optimizer a NaN gradient, and the second one a spike."""
+    model = nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD([parameter], lr=0.01) for parameter in model.parameters()]
+    relaxed = loops.plan("late_updates").attach(model, optimizers)
+    for step in range(16):
+        is_corrupt = (rank, step) == (1, 3)
+        model(torch.tensor([math.nan if is_corrupt else 1.0])).backward(torch.tensor([9999.0 if is_corrupt else 1.0]))
+        if nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()]).isfinite():
+            for optimizer in optimizers:
+                optimizer.step()
+        model.zero_grad()
+    relaxed.detach()
+    return abs(model.bias.item())
+
+
+def test_no_optimizer_applies_a_spike(pool: Pool) -> None:
+    assert max(pool.run(with_two_optimizers, 2)) < 2
+
+
+def repairs_one_optimizer(rank: int, _workers: int, is_on_gpu: bool) -> bool:
+    model = nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD([parameter], lr=0.01) for parameter in model.parameters()]
+    relaxed = loops.plan("late_updates").attach(model, optimizers)
+    if is_on_gpu:
+        as_on_a_gpu(relaxed)
+    for step in range(16):
+        model(torch.tensor([math.nan if (rank, step) == (1, 3) else 1.0])).backward(torch.ones(1))
+        model.weight.grad.nan_to_num_()
+        for optimizer in optimizers:
+            optimizer.step()
+        model.zero_grad()
+    relaxed.detach()
+    return bool(model.bias.isfinite())
+
+
+@pytest.mark.parametrize("is_on_gpu", [False, True])
+def test_an_optimizer_gets_no_nan_of_another_one(pool: Pool, is_on_gpu: bool) -> None:
+    assert all(pool.run(repairs_one_optimizer, 2, is_on_gpu))
+
+
 def as_on_a_gpu(relaxed: relaxc.AttachedPlan) -> None:
     """Let the worker check its gradients as it does where a look at them would wait for the device."""
-    (skips,) = relaxed._worker._shared_skips._by_index.values()
-    skips._copy = Mock(tensor=torch.zeros((), dtype=torch.float64))
-    skips._copy.fetch = skips._copy.tensor.copy_
+    for skips in relaxed._worker._shared_skips._by_index.values():
+        skips._copy = Mock(tensor=torch.zeros((), dtype=torch.float64))
+        skips._copy.fetch = skips._copy.tensor.copy_
 
 
 def without_waits(rank: int, _workers: int) -> None:
