@@ -5,7 +5,7 @@
 // - Large blocks: a sample gives a bound that probably more than k elements reach. These are listed. The k-th largest of the
 //   list is found by histograms of its leading bits, then of the next bits, and so on.
 // - Medium blocks, or if fewer than k elements reach the bound: a histogram of all elements gives the bound.
-// - Small blocks: the k-th largest is found bit by bit, which is faster than clearing a histogram.
+// - Small blocks and short lists: the k-th largest is found bit by bit, which is faster than clearing a histogram.
 #pragma once
 #include "relaxrt/abi.h"
 #include "relaxrt/abs_bits.h"
@@ -151,7 +151,7 @@ RELAXRT_SHARED void top_k(const Real* v, int32_t n, int32_t k, uint32_t* positio
     if (n >= TOP_LARGE) listed = list_from(v, n, likely_bound(v, n, k, values), positions, values);
     if (listed < k) listed = list_from(v, n, Size(leading_bin(v, n, left)) << shift, positions, values);
     left = k;
-    least = kth_largest(values, listed, left);
+    least = listed <= TOP_SMALL ? kth_largest_bitwise(values, listed, left) : kth_largest(values, listed, left);
   }
   const position_strings strings = positions_of(k, n);
   low_bits_writer low(out, strings.low_bits);
