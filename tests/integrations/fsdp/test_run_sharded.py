@@ -291,13 +291,14 @@ def test_a_pipeline_sends_few_bytes_with_the_spec_that_automatic_mode_advises() 
 # --- code bases, on 2 emulated hosts with 2 processes each
 
 FIRST_CASES = {"libraries": "trainer", "titan": "trained"}
+TITAN = "torchtitan==0.5.0 spmd_types==0.3.1 torch_remat==0.2.3 torch_checkpointing==0.1.2 attn-gym==0.0.21 einops"
 SAVED = 12
 """The step of the checkpoint from which the case `resumed` goes on."""
 
 
 def code_base(script: str, spec: str | None) -> dict[str, Any]:
     if script == "titan" and find_spec("torchtitan") is None:
-        pytest.skip("torchtitan is not installed")
+        pytest.skip(f"needs `pip install --no-deps {TITAN}`")
     cases = [FIRST_CASES[script], *(["resumed"] if spec else [])]
     if script == "libraries" and spec in (None, "allreduce"):
         cases += ["accelerate", "lightning", "distributed_config", "flat_pretrained"]
