@@ -29,7 +29,7 @@ class BadElement(NamedTuple):
     element: int = 0
 
     def write(self, gradients: Gradients, erases: bool = False) -> None:
-        """Write this element, or zero. If its parameter has no gradient, write the first element of all."""
+        """Write the bad value, or 0 if `erases`. If its parameter has no gradient, the first gradient gets it."""
         has_gradient = self.parameter in gradients
         gradient = gradients[self.parameter] if has_gradient else next(iter(gradients.values()))
         if self.kind:

@@ -4,6 +4,7 @@ import json
 import math
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from unittest.mock import MagicMock
 
 import pytest
@@ -15,17 +16,18 @@ from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.end_to_end.baselines import agreement, replicas, report, study, times, whole_run
 from benchmarks.end_to_end.baselines.settings import (
     AGREEMENT,
+    FAST_TASK,
     LIBRARIES,
+    LIBRARY_RESULTS,
     NETWORKS,
     ONE_HOST,
     OUR_OUTER_OPTIMIZER,
     POST_LOCAL,
     RANKS,
     SEEDS,
-    SLOWEST_CLUSTER,
-    SLOWEST_SPECS,
+    SLOWEST,
+    SLOWEST_TRIALS,
     STEPS,
-    TEST_TASK,
     TORCHFT,
     TRIALS,
     TUNING_TASK,
@@ -33,13 +35,14 @@ from benchmarks.end_to_end.baselines.settings import (
     Network,
     Setting,
 )
+from benchmarks.end_to_end.baselines.tasks import TEST_TASKS
 from benchmarks.step_time.steps.timing import SCALE
 from benchmarks.support.gpt2 import gpt2_layers
 from benchmarks.support.results import Results
 from relaxc.model.profile import estimated_profile
 from relaxc.predict.cost_model import LOCAL_STEPS, best
 from relaxc.predict.network import network_from_rates
-from relaxc.predict.ranking import Target, rank
+from relaxc.predict.ranking import RECOMMENDED, Target, rank
 from relaxc.predict.traffic import gpt2_parameters
 
 NETWORK = NETWORKS[1]
@@ -62,11 +65,11 @@ def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 class InventedStudy(study.Study):
     """A study in which longer periods need more steps, and each task has a best factor of the learning rate."""
 
-    tuning_task, test_task = TASKS[TUNING_TASK], TASKS[TEST_TASK]
+    tuning_task, fast_task = TASKS[TUNING_TASK], TASKS[FAST_TASK]
 
     def __init__(self, rate_of_tuning: float, rate_of_test: float) -> None:
         super().__init__(trains=False)
-        self.best_rates = {TUNING_TASK: rate_of_tuning, TEST_TASK: rate_of_test}
+        self.best_rates = {TUNING_TASK: rate_of_tuning, FAST_TASK: rate_of_test}
         self.trained: set[tuple[str, Setting, int]] = set()
 
     def count(self, task: Task, setting: Setting, seed: int = 0) -> float:
@@ -96,7 +99,7 @@ def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Se
 @pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
 def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:
     invented = InventedStudy(2.0, 2.0)
-    assert len(set(invented.trials(library))) == TRIALS + len(library.trials_for_8_bits)
+    assert len(set(invented.trials(library))) == TRIALS + SLOWEST_TRIALS + len(library.trials_for_8_bits)
     assert {task for task, _, _ in invented.trained} == {TUNING_TASK}
 
 
@@ -138,7 +141,24 @@ def test_the_best_trial_gets_its_step_count_from_the_test_task(rate_of_test: flo
     invented = InventedStudy(2.0, rate_of_test)
     result = invented.of_library(POST_LOCAL, NETWORK)
     assert result.setting == Setting("post_local_sgd", 24, rate)
-    assert result.counts == (invented.count(invented.test_task, result.setting),) * len(SEEDS)
+    assert result.counts == (invented.count(invented.fast_task, result.setting),) * len(SEEDS)
+
+
+def test_no_library_was_tuned_on_the_test_tasks_of_the_slow_networks() -> None:
+    for task in TEST_TASKS:
+        tuned = [report.study().tuned(each, n) for each in (*LIBRARIES, ONE_HOST) for n in NETWORKS if n.is_slow]
+        trained = {Setting(**row["setting"]) for row in LIBRARY_RESULTS.rows(task=task.name)}
+        assert trained == {*tuned, *(replace(setting, rate=1.0) for setting in tuned)}
+
+
+def test_a_gain_is_over_the_fastest_other_result_of_each_task() -> None:
+    own, *others = (study.Result("", counts, 0.5) for counts in [(1000, 2000), (2000, 8000), (3000, 6000)])
+    assert report.gains(own, others) == [2, 3]
+
+
+def test_late_sparse_is_recommended_only_if_it_is_notably_faster_than_late_signs() -> None:
+    sparse, signs = (report.study().of_spec(spec, SLOWEST) for spec in ("late_sparse", SLOWEST.named))
+    assert ("late_sparse" in RECOMMENDED) == (median(report.gains(sparse, [signs])) >= 1.15)
 
 
 def test_nothing_needs_fewer_steps_than_ddp() -> None:
@@ -177,14 +197,6 @@ def test_the_plans_of_relaxc_are_the_plans_that_predict_ranks_first(network: Net
 
 
 @pytest.mark.slow
-def test_the_period_on_the_slowest_link_is_the_one_that_predict_advises() -> None:
-    cluster = SLOWEST_CLUSTER
-    link = network_from_rates(1e6 * cluster.mbit, latency=0.025)
-    ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
-    assert ranking.plans["late_signs"].spec == SLOWEST_SPECS[-1]
-
-
-@pytest.mark.slow
 def test_the_equivalents_still_have_their_saved_losses() -> None:
     for setting in agreement.SETTINGS:
         saved = AGREEMENT.one(setting=setting.changes())["equivalent"]
@@ -192,19 +204,13 @@ def test_the_equivalents_still_have_their_saved_losses() -> None:
 
 
 @pytest.mark.slow
-def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_timings_run_on_emulated_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(times, "TIMED_SECONDS", 0.1)
     skip_without_hosts()
     assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
     assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
-    row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
-    assert row.keys() == {
-        "mbit",
-        "steps",
-        "computing",
-        "step",
-        "seconds",
-        "loss",
-        "processor_computing",
-        "processor_step",
-    }
+    task = replace(TASKS[FAST_TASK], steps=16)
+    monkeypatch.setattr(whole_run, "RESULTS", results := Results(tmp_path / "whole_run.jsonl"))
+    whole_run.check(NETWORK, task, replace(task, steps=24))
+    assert [results.one(part=part)["steps"] for part in ("hosts", "alone")] == [16, 24]
+    assert results.one(part="estimate")["step"] > 0

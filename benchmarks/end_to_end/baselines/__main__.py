@@ -3,4 +3,4 @@
 from benchmarks.support.command import main
 
 if __name__ == "__main__":
-    main("end_to_end.baselines", "times", "steps", "periods", "powersgd", "agreement", "whole_run")
+    main("end_to_end.baselines", "times", "steps", "powersgd", "agreement", "whole_run")

@@ -14,14 +14,14 @@ from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.convergence.training import Run, seed_batch
 from benchmarks.end_to_end.baselines import libraries, powersgd, replicas
-from benchmarks.end_to_end.baselines.settings import AGREEMENT, OUR_OUTER_OPTIMIZER, TEST_TASK, Setting
+from benchmarks.end_to_end.baselines.settings import AGREEMENT, FAST_TASK, OUR_OUTER_OPTIMIZER, Setting
 from benchmarks.step_time.steps.timing import prepare
 from benchmarks.support.environments import in_environment
 from benchmarks.support.results import Row
 from benchmarks.support.workers import on_workers
 
 RESULTS = AGREEMENT
-RUN = Run(replace(TASKS[TEST_TASK], steps=96))
+RUN = Run(replace(TASKS[FAST_TASK], steps=96))
 SETTINGS = (
     Setting("torchft", 12, fragments=4, overlap=1.0, keep=0.5, **OUR_OUTER_OPTIMIZER),
     Setting("hivemind", 8, overlap=1.0),
@@ -44,12 +44,16 @@ def loss_of_equivalent(setting: Setting) -> float | None:
     return powersgd.train(RUN, setting.rank) if setting.library == "powersgd" else replicas.train(RUN, setting)
 
 
+def first_model(run: Run) -> nn.Module:
+    torch.manual_seed(run.seed)
+    return run.task.problem.model()
+
+
 class RealLoop:
     """The training of one real worker. It has the attributes of `libraries.Loop`."""
 
-    def __init__(self, run: Run) -> None:
-        torch.manual_seed(run.seed)
-        self.module = self.model = run.task.problem.model()
+    def __init__(self, run: Run, model: nn.Module) -> None:
+        self.module = self.model = model
         self.run, self.parameters, self.scale = run, list(self.model.parameters()), 1
         self.optimizer = run.task.recipe.make_optimizer(dict(self.model.named_parameters()))
 
@@ -71,7 +75,7 @@ def train(run: Run, setting: Setting) -> float:
     """Return the held-out loss of the mean of the workers' weights."""
 
     def on_worker() -> float:
-        loop = RealLoop(run)
+        loop = RealLoop(run, first_model(run))
         with getattr(libraries, setting.library)(loop, setting):
             for step in range(run.task.steps):
                 loop.train_batch(step, setting.accumulated)

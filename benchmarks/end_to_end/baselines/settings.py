@@ -11,9 +11,8 @@ from relaxc.predict.efficiency import with_period
 
 RELAXC_RESULTS, LIBRARY_RESULTS, POWERSGD_RESULTS = Results.of_scripts(__file__, "relaxc", "libraries", "powersgd")
 TIMES, WHOLE_RUN, AGREEMENT = Results.of_scripts(__file__, "times", "whole_run", "agreement")
-(PERIOD_RESULTS,) = Results.of_scripts(__file__, "periods")
 SEEDS = (0, 1, 2)
-TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
+TUNING_TASK, FAST_TASK, STEPS = "flow_small", "contrastive", 960
 """Two tasks of benchmarks/convergence. This study trains them longer, since a short run is unfair to long periods."""
 WIDE_TASK = "distilgpt2"
 """The task of benchmarks/convergence from which the low-rank methods take their step counts. It has GPT-2's width."""
@@ -24,6 +23,8 @@ RANKS = (8, 16, 32)
 """The ranks of PowerSGD at GPT-2's width. Timed runs divide the width and the rank by 8, so no rank can be below 8."""
 TRIALS = 38
 """The variants of `late_updates` and `late_signs` that were tried to tune them. Each library gets as many trials."""
+SLOWEST_TRIALS = 13
+"""The further trials of each library for the slowest network. Each other network has a third of TRIALS."""
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
 MICRO_BATCHES = 8
@@ -52,17 +53,24 @@ class Network:
     default: str
     named: str
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether the step counts come from the tasks of tasks.py. Otherwise they come from SEEDS of FAST_TASK."""
+        return self.cluster.mbit <= 100
+
 
 NETWORKS = (
     Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), "four_bits", "late_updates"),
     Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), "two_bits", "late_updates"),
     Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), "two_bits", with_period(6)),
+    Network("25M", "25 Mbit/s, 25 ms", Cluster(4, 25, "25ms", COMPUTE_SECONDS), "two_bits", with_period(22)),
 )
-SLOWEST_CLUSTER = Cluster(4, 25, "25ms", COMPUTE_SECONDS)
-SLOWEST_SPECS = (with_period(4), with_period(22))
-"""periods.py compares the default period on this cluster with the period that `relaxc predict` advises."""
-CHECKED_NETWORK = NETWORKS[1]
-"""whole_run.py checks the estimate for the named spec of this network."""
+SLOWEST = NETWORKS[-1]
+STAND_INS = {"torchft": "ddp", "hivemind": "fp16_hook"}
+"""The methods whose times replace those of two libraries on SLOWEST. At 100 Mbit/s, the stand-ins are about as fast
+or faster."""
+SLOWEST_SPECS = (with_period(4), SLOWEST.named, "late_sparse")
+"""The specs that are compared on SLOWEST: the default period, the advised one, and sparse messages."""
 
 
 @dataclass(frozen=True)
@@ -121,14 +129,14 @@ class Library:
         first: The first trials.
         values: The values that each further trial may give to a field of a setting, in ascending order.
         trials_for_8_bits: Trials with the shorter periods that 8 bits allow. They come on top of `trials`.
-        trials: The number of the first and the further trials together.
+        trials: The number of the first and the further trials together. The last SLOWEST_TRIALS are for SLOWEST.
     """
 
     name: str
     first: tuple[Setting, ...]
     values: Mapping[str, tuple[Any, ...]] = field(hash=False)
     trials_for_8_bits: tuple[Setting, ...] = ()
-    trials: int = TRIALS
+    trials: int = TRIALS + SLOWEST_TRIALS
 
     def neighbours(self, setting: Setting) -> Iterator[Setting]:
         """Yield the valid settings in which one field has the next lower or the next higher value."""

@@ -1,4 +1,4 @@
-"""Tunes each library on the tuning task, and finds its time to a loss on the test task.
+"""Tunes each library on the tuning task, and finds its time to a loss on the test tasks.
 
 The same code measures and reports. With `trains=True`, a `Study` trains each run that isn't saved.
 """
@@ -6,8 +6,8 @@ The same code measures and reports. With `trains=True`, a `Study` trains each ru
 import math
 import random
 from dataclasses import dataclass, replace
-from functools import cached_property
-from statistics import fmean
+from functools import cached_property, partial
+from statistics import median
 
 from benchmarks.convergence.efficiency import ddp_runs, steps_for
 from benchmarks.convergence.rates import with_best_rate
@@ -16,6 +16,7 @@ from benchmarks.convergence.tasks import TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.end_to_end.baselines import replicas
 from benchmarks.end_to_end.baselines.settings import (
+    FAST_TASK,
     LIBRARY_RESULTS,
     LOW_RANK_SPEC,
     NETWORKS,
@@ -24,20 +25,23 @@ from benchmarks.end_to_end.baselines.settings import (
     RANKS,
     RELAXC_RESULTS,
     SEEDS,
+    SLOWEST,
+    STAND_INS,
     STEPS,
-    TEST_TASK,
     TIMES,
+    TRIALS,
     TUNING_TASK,
     WIDE_TASK,
     Library,
     Network,
     Setting,
 )
+from benchmarks.end_to_end.baselines.tasks import TEST_TASKS
 
 
 @dataclass(frozen=True)
 class Result:
-    """A setting or a spec, with the step count of each seed and the seconds of a step."""
+    """A setting or a spec, with the step count of each test task or seed, and the seconds of a step."""
 
     setting: Setting | str
     counts: tuple[float, ...]
@@ -45,12 +49,17 @@ class Result:
 
     @property
     def steps(self) -> float:
-        """The mean step count, but at least DDP's step count."""
-        return max(STEPS, fmean(self.counts))
+        """The median step count, but at least DDP's step count."""
+        return max(STEPS, median(self.counts))
 
     @property
     def seconds(self) -> float:
         return self.steps * self.step
+
+    @property
+    def seconds_of_each(self) -> list[float]:
+        """The time to the loss with each of the step counts."""
+        return [max(STEPS, count) * self.step for count in self.counts]
 
 
 def timed_name(setting: Setting) -> str:
@@ -60,6 +69,7 @@ def timed_name(setting: Setting) -> str:
 
 def timed_step(network: Network, method: str, micro_batches: int = 1) -> float:
     """Return the saved seconds of a step."""
+    method = STAND_INS.get(method, method) if network == SLOWEST else method
     return TIMES.one(network=network.key, method=method, micro_batches=micro_batches)["step"]
 
 
@@ -95,8 +105,18 @@ class Study:
         return with_best_rate(self._relaxc_runs, replace(TASKS[TUNING_TASK], steps=STEPS))
 
     @cached_property
-    def test_task(self) -> Task:
-        return with_best_rate(self._relaxc_runs, replace(TASKS[TEST_TASK], steps=STEPS))
+    def fast_task(self) -> Task:
+        return with_best_rate(self._relaxc_runs, replace(TASKS[FAST_TASK], steps=STEPS))
+
+    @cached_property
+    def test_tasks(self) -> list[Task]:
+        return [with_best_rate(self._relaxc_runs, task) for task in TEST_TASKS]
+
+    def cases(self, network: Network) -> list[tuple[Task, int]]:
+        """Return the task and the seed of each step count on a network."""
+        if network.is_slow:
+            return [(task, SEEDS[0]) for task in self.test_tasks]
+        return [(self.fast_task, seed) for seed in SEEDS]
 
     def loss(self, task: Task, setting: Setting | str, seed: int) -> float:
         """Return the held-out loss of a setting or a spec, which is infinite if the training diverged."""
@@ -115,8 +135,9 @@ class Study:
         return self._counts[key]
 
     def trials(self, library: Library) -> list[Setting]:
-        """Return the settings that the tuning tries. The networks take turns, and each trial counts for all of them.
+        """Return the settings that the tuning tries. Each trial counts for all networks.
 
+        The faster networks take turns in the first TRIALS, and the others are for the slowest network.
         A trial is a random untried neighbour of a tried setting. Of the settings that still have such a neighbour, the
         fastest setting on the current network is used. Saved trials count as tried, so new step times don't start a new
         search.
@@ -127,7 +148,8 @@ class Study:
             )
         tried = self._trials[library]
         while len(tried) < library.trials + len(library.trials_for_8_bits):
-            network = NETWORKS[len(tried) % len(NETWORKS)]
+            is_last = len(tried) >= TRIALS + len(library.trials_for_8_bits)
+            network = SLOWEST if is_last else NETWORKS[len(tried) % (len(NETWORKS) - 1)]
             untried = (
                 [each for each in library.neighbours(best) if each not in tried]
                 for best in self._ranked(tried, network)
@@ -138,19 +160,25 @@ class Study:
     def _ranked(self, settings: list[Setting], network: Network) -> list[Setting]:
         return sorted(settings, key=lambda each: self.count(self.tuning_task, each) * step_time(network, each))
 
-    def of_library(self, library: Library, network: Network) -> Result:
-        """Return the result of the fastest trial on the test task.
+    def tuned(self, library: Library, network: Network) -> Setting:
+        """Return the fastest trial."""
+        return self._ranked(self.trials(library), network)[0]
 
-        A tuned learning rate may not suit another task. So the library may keep DDP's rate, if the first seed does
-        better with it.
-        """
-        tuned = self._ranked(self.trials(library), network)[0]
-        setting = min(tuned, replace(tuned, rate=1.0), key=lambda each: self.count(self.test_task, each))
-        return Result(setting, self.counts_of_seeds(setting), step_time(network, setting))
+    def for_task(self, tuned: Setting, task: Task) -> Setting:
+        """Return a tuned setting, but with DDP's learning rate if the task's first seed does better with that."""
+        return min(tuned, replace(tuned, rate=1.0), key=partial(self.count, task))
+
+    def of_library(self, library: Library, network: Network) -> Result:
+        """Return the result of the fastest trial on the test tasks. It names the tuned rate if any task uses that."""
+        tuned, cases = self.tuned(library, network), self.cases(network)
+        used = {task: self.for_task(tuned, task) for task, _ in cases}
+        counts = tuple(self.count(task, used[task], seed) for task, seed in cases)
+        return Result(tuned if tuned in used.values() else replace(tuned, rate=1.0), counts, step_time(network, tuned))
 
     def of_spec(self, spec: str, network: Network, micro_batches: int = 1) -> Result:
         """Return the result of relaxc, which keeps DDP's learning rate as an unchanged script does."""
-        return Result(spec, self.counts_of_seeds(spec), timed_step(network, spec, micro_batches))
+        counts = (self.count(task, spec, seed) for task, seed in self.cases(network))
+        return Result(spec, tuple(counts), timed_step(network, spec, micro_batches))
 
     def of_powersgd(self, network: Network) -> Result:
         """Return the result of PowerSGD with the rank that is fastest on this network."""
@@ -169,9 +197,6 @@ class Study:
         else:
             loss = POWERSGD_RESULTS.one(task=task.name, rank=setting.rank)["loss"]
         return normalized_count(loss, task, SEEDS[0], self._convergence_runs)
-
-    def counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
-        return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)
 
 
 def _saved_trials(library: Library) -> list[Setting]:

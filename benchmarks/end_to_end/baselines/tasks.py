@@ -1,4 +1,4 @@
-"""The test tasks for the slowest link. Each has 960 steps, since a short run is unfair to long periods.
+"""The test tasks for the two slowest networks. Each has 960 steps, since a short run is unfair to long periods.
 
 They were chosen before any method had run on them. No spec and no library may be tuned on them.
 """

@@ -22,6 +22,9 @@ from benchmarks.end_to_end.baselines.settings import (
     MICRO_BATCHES,
     NETWORKS,
     RANKS,
+    SLOWEST,
+    SLOWEST_SPECS,
+    STAND_INS,
     TIMES,
     Network,
     Setting,
@@ -51,12 +54,14 @@ TIMED_SECONDS = 10
 def measure() -> None:
     """Time each method on each network."""
     for index, network in enumerate(NETWORKS):
-        for setting in TIMED:
+        for setting in (each for each in TIMED if network != SLOWEST or each.library not in STAND_INS):
             run = partial(in_environment, setting.library, __name__, {"network": index, "setting": setting.changes()})
             RESULTS.measure(run, network=network.key, method=timed_name(setting), micro_batches=1)
         for spec in (network.default, network.named, LOW_RANK_SPEC):
             _measure_spec(spec, network, micro_batches=1)
         _measure_spec(network.default, network, MICRO_BATCHES)
+    for spec in SLOWEST_SPECS:
+        _measure_spec(spec, SLOWEST, micro_batches=1)
 
 
 def _measure_spec(spec: str, network: Network, micro_batches: int) -> None:
