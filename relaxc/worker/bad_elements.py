@@ -38,8 +38,8 @@ class BadElement(NamedTuple):
 
 
 def kind_of(value: float) -> int:
-    """Return the index into KINDS for a bad value. The value 1 stands for an element elsewhere."""
-    return KINDS.index(math.nan) if math.isnan(value) else (value != 1) * (1 + 2 * math.isinf(value) + (value > 0))
+    """Return the index into KINDS for a bad value."""
+    return KINDS.index(math.nan) if math.isnan(value) else 1 + 2 * math.isinf(value) + (value > 0)
 
 
 def remove_bad_elements(gradients: Gradients, limit: float, was_bad: bool) -> tuple[BadElement | None, float]:

@@ -75,6 +75,18 @@ def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -
     pool.run(beside_fsdp, 4, spec)
 
 
+def with_a_spike(rank: int, _workers: int, spec: str, passes: int) -> tuple[float, int]:
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    return sharded.with_a_spike(rank, spec, mesh["shard"], passes, group=mesh["replicate"])
+
+
+@pytest.mark.parametrize(("family", "passes"), [("local", 1), ("diloco", 2)])
+def test_no_shard_applies_a_spike_if_another_has_nan(pool: Pool, family: str, passes: int) -> None:
+    for weight, skipped in pool.run(with_a_spike, 4, gpu.FAMILIES[family], passes):
+        assert weight < 1 and skipped == 1
+
+
 def test_replicas_of_one_shard_have_the_bits_of_a_whole_model(pool: Pool) -> None:
     pool.run(sharded.compare_with_unsharded, 2, "cuda")
 

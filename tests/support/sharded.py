@@ -1,7 +1,9 @@
 """Training with sharded models: 2 replicas of 2 shards on 4 workers of a pool, with relaxc, and with PyTorch's HSDP."""
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import loops
@@ -105,6 +107,40 @@ def train(setting: Setting, mesh: DeviceMesh, spec: str | None) -> list[torch.Te
     if relaxed is not None:
         relaxed.detach()
     return full_weights(model)
+
+
+def with_a_spike(
+    rank: int, spec: str, mesh: DeviceMesh, passes: int = 1, folder: Path | None = None, **options: Any
+) -> tuple[float, int]:
+    """Return the largest weight of this shard and the number of skipped steps, for a loop that tests its norm.
+
+    The first pass of one step on rank 2 gives shard 0 a NaN gradient, and the last pass gives shard 1 a spike.
+    With a folder, a new model resumes from there just before that step.
+    """
+    skipped = 0
+    for steps in (range(3), range(3, 24)) if folder else (range(24),):
+        torch.manual_seed(0)
+        model = fully_shard(nn.Linear(4, 2), mesh=mesh)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        relaxed = loops.plan(spec).attach(model, optimizer, **options)
+        if folder:
+            loops.load(folder / f"{rank}.pt", model, optimizer)
+            assert relaxed.iterations == steps.start
+        for step in steps:
+            targets = torch.zeros(passes, 1, 2)
+            if (rank, step) == (2, 3):
+                targets[0, 0, 0], targets[-1, 0, 1] = math.nan, -9999
+            for target in targets.to(mesh.device_type):
+                nn.functional.mse_loss(model(torch.ones(1, 4, device=mesh.device_type)), target).backward()
+            if nn.utils.get_total_norm([weight.grad for weight in model.parameters()]).full_tensor().isfinite():
+                optimizer.step()
+            else:
+                skipped += 1
+            optimizer.zero_grad()
+        if folder and steps.start == 0:
+            loops.save(folder / f"{rank}.pt", model, optimizer)
+        relaxed.detach()
+    return float(model.weight.detach().to_local().abs().max()), skipped
 
 
 def compare_with_unsharded(_rank: int, workers: int, device: str) -> None:

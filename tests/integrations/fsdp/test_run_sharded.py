@@ -138,6 +138,12 @@ def test_the_log_does_not_advise_an_option_that_would_be_refused(options: str, c
     assert "has no effect" in log and remedy in log and "`--shards" not in log, log
 
 
+def test_no_shard_applies_a_spike_if_another_has_nan() -> None:
+    found = run("--spec late_updates", "plain", "spike")["spike"]
+    assert "attached late_updates" in found["log"], found["log"]
+    assert max(found["largest"]) < 1 and found["skipped"] == [1] * 4
+
+
 def test_only_one_shard_logs() -> None:
     log = run("--spec dpsgd", "plain", "until_metrics")["until_metrics"]["log"]
     lines = ("attached dpsgd", FROM_FX, "each worker has its own weights", "step 100: waited")

@@ -128,6 +128,22 @@ def clipped(model, step):
     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
 
 
+def spike():
+    """One batch gives the first shard a NaN gradient, and the second shard a huge one. The loop skips such steps."""
+    torch.manual_seed(0)
+    model, skipped = fully_shard(nn.Linear(4, 2), mesh=HSDP), 0
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    for step in range(24):
+        optimizer.zero_grad()
+        targets = torch.tensor([[torch.nan, -9999] if (RANK, step) == (2, 3) else [0.0, 0.0]])
+        nn.functional.mse_loss(model(torch.ones(1, 4)), targets).backward()
+        if nn.utils.get_total_norm([weight.grad for weight in model.parameters()]).full_tensor().isfinite():
+            optimizer.step()
+        else:
+            skipped += 1
+    return {"largest": of_all_ranks(float(weights(model).abs().max())), "skipped": of_all_ranks(skipped)}
+
+
 def meta():
     with torch.device("meta"):
         model = make()
@@ -490,6 +506,7 @@ CASES = {
     "with_own_all_reduce": with_own_all_reduce,
     "during_async_save": during_async_save,
     "unfinished": unfinished,
+    "spike": spike,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
     "penalty_first": lambda: penalized("first"),
