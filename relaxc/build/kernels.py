@@ -38,6 +38,7 @@ ARCHITECTURES = ("sm_80", "sm_90", "sm_100")
 """A100, H100 and B200: the architectures that a plan is compiled for by default. `attach` compiles for others."""
 FLAGS = (
     "--std=c++17",
+    "--device-as-default-execution-space",  # NVRTC 13.0 otherwise takes a generic lambda in a kernel for host code
     "--fmad=false",  # a fused multiply-add rounds once, where the interpreter rounds twice
     "--device-int128",  # for accesses of 16 bytes
     "--ftz=false",

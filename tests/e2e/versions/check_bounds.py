@@ -13,9 +13,10 @@ from ports import free_port
 
 pytestmark = pytest.mark.timeout(900)
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["requires"]
 EXTRAS = [each for extra in ("cuda", "plot", "lsp") for each in PROJECT["optional-dependencies"][extra]]
-OLDEST = [each.replace(">=", "==") for each in (*PROJECT["dependencies"], *EXTRAS) if ">=" in each]
+OLDEST = [each.replace(">=", "==") for each in (*PROJECT["dependencies"], *EXTRAS, *BACKEND) if ">=" in each]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -46,12 +47,26 @@ def test_the_oldest_packages_are_the_ones_in_use() -> None:
     [
         "specs",
         "explain late_updates",
-        "compile four_bits --target cuda -o plan",
         "simulate local_sgd --workers 2 --task quadratic -o losses.svg",
     ],
 )
 def test_a_command_works(command: str) -> None:
     assert python("-m", "relaxc", *command.split())
+
+
+@pytest.mark.parametrize("spec", ["bytegrad", "late_sparse", "low_rank"])
+def test_the_oldest_nvrtc_compiles_a_plan(spec: str) -> None:
+    """relaxc would prefer the newer NVRTC of the development environment, so it sees only the oldest one."""
+    (library,) = (FOLDER / "bounds").glob("nvidia/*/lib/libnvrtc.so.*")
+    hide = f"import runpy, relaxc.build.nvrtc as nvrtc; nvrtc._candidates = lambda: [{str(library)!r}]"
+    command = f"compile {spec} --target cuda --arch sm_90 -o {spec}"
+    python("-c", f"{hide}; runpy.run_module('relaxc', run_name='__main__')", *command.split())
+    assert Path(spec, "kernels.sm_90.cubin").exists()
+
+
+def test_the_wheel_builds() -> None:
+    python("-m", "build", "--wheel", "--no-isolation", "--outdir", "dist", ROOT)
+    assert list(Path("dist").glob("relaxc-*.whl"))
 
 
 def test_the_shell_completes_a_spec() -> None:
