@@ -168,12 +168,55 @@ def test_hosts_that_fail_and_join_train_as_one_host_does(pool: Pool, tmp_path: P
     assert any("the hosts take" in line for line in joined[2])
 
 
-@pytest.mark.parametrize("spec", [*FAMILIES.values(), "four_bits", "late_updates", "low_rank"])
+WITHOUT_DELAYED = [spec for family, spec in FAMILIES.items() if family != "delayed"]
+"""The delayed spec has an exact oracle, and so a test of its own."""
+
+
+@pytest.mark.parametrize("spec", [*WITHOUT_DELAYED, "four_bits", "late_updates", "low_rank"])
 def test_each_family_loses_no_step(pool: Pool, tmp_path: Path, spec: str) -> None:
     [(last, expected)] = pool.run(alone, 1, tmp_path / "alone", "plain")
     first, _, joined = pool.run(with_faults, 3, tmp_path, free_port(), spec, "plain")
     assert first[0] == list(range(1, last + 1)) and joined[0] == list(range(last + 1 - len(joined[0]), last + 1))
     assert all(progress(host[1]) > 0.5 * progress(expected) for host in (first, joined))
+
+
+def alone_with_a_delay(_rank: int, _workers: int, folder: Path, idle_steps: set[int]) -> tuple[int, torch.Tensor]:
+    """Run plain Trainer with the algorithm of specs/builtin/gradients_late.relax. In `idle_steps`, no mean is due."""
+    dist.destroy_process_group()
+    trainer = trainer_for("plain", folder)
+    parameters, clip = list(trainer.model.parameters()), trainer.accelerator.clip_grad_norm_
+    earlier, leads, bases = {}, dict.fromkeys(parameters, 0), {}
+
+    def delay_and_clip(*arguments: Any) -> Any:
+        for p in parameters:
+            earlier[p], p.grad = p.grad, None if trainer.state.global_step in idle_steps else earlier[p]
+        return clip(*arguments)
+
+    def remove_leads(_step: int) -> None:
+        for p in parameters:
+            p.data -= leads[p]
+            bases[p] = p.data + leads[p] / 8
+
+    def add_leads(_step: int) -> None:
+        for p in parameters:
+            leads[p] = 4 * (p.data - bases[p])
+            p.data += leads[p]
+
+    trainer.accelerator.clip_grad_norm_ = delay_and_clip
+    on_event(trainer, "on_pre_optimizer_step", remove_leads)
+    on_event(trainer, "on_optimizer_step", add_leads)
+    return trainer.train().global_step, weights_of(trainer)
+
+
+def test_a_change_of_the_hosts_loses_only_the_delayed_gradients_in_flight(pool: Pool, tmp_path: Path) -> None:
+    first, _, joined = pool.run(with_faults, 3, tmp_path, free_port(), FAMILIES["delayed"], "plain")
+    # With a delay, host 0 may be ahead of host 1 or behind it, so timing decides in which step it notices the failure.
+    changes = [{0, 1, noticed_at, RETURNS_AT} for noticed_at in range(1, FAILS_AT + 2)]
+    oracles = [pool.run(alone_with_a_delay, 1, tmp_path / "alone", steps)[0] for steps in changes]
+    last = oracles[0][0]
+    assert first[0] == list(range(1, last + 1)) and joined[0] == list(range(RETURNS_AT + 1, last + 1))
+    assert torch.equal(first[1], joined[1])
+    assert min(distance(first[1], expected) for _, expected in oracles) < 1e-5
 
 
 def loaded_batches(rank: int, _workers: int, folder: Path, port: int, case: str) -> tuple[dict[int, int], list[str]]:
