@@ -2,6 +2,8 @@
 
 import json
 import math
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
@@ -13,7 +15,7 @@ from emulated_hosts import skip_without_hosts
 from matplotlib.figure import Figure
 
 from benchmarks.convergence.tasks import TASKS, Task
-from benchmarks.end_to_end.baselines import agreement, replicas, report, study, times, whole_run
+from benchmarks.end_to_end.baselines import agreement, replicas, report, study, times
 from benchmarks.end_to_end.baselines.settings import (
     AGREEMENT,
     FAST_TASK,
@@ -36,8 +38,7 @@ from benchmarks.end_to_end.baselines.settings import (
     Setting,
 )
 from benchmarks.end_to_end.baselines.tasks import TEST_TASKS
-from benchmarks.step_time.steps.timing import SCALE
-from benchmarks.support.gpt2 import gpt2_layers
+from benchmarks.publish import ROOT
 from benchmarks.support.results import Results
 from relaxc.model.profile import estimated_profile
 from relaxc.predict.cost_model import LOCAL_STEPS, best
@@ -204,13 +205,26 @@ def test_the_equivalents_still_have_their_saved_losses() -> None:
 
 
 @pytest.mark.slow
-def test_the_timings_run_on_emulated_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(times, "TIMED_SECONDS", 0.1)
+def test_the_timings_run_on_emulated_hosts(tmp_path: Path) -> None:
+    """A new process forks the workers, because an earlier test may have started autograd's threads in this one."""
     skip_without_hosts()
-    assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
-    assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
-    task = replace(TASKS[FAST_TASK], steps=16)
-    monkeypatch.setattr(whole_run, "RESULTS", results := Results(tmp_path / "whole_run.jsonl"))
-    whole_run.check(NETWORK, task, replace(task, steps=24))
-    assert [results.one(part=part)["steps"] for part in ("hosts", "alone")] == [16, 24]
-    assert results.one(part="estimate")["step"] > 0
+    script = """
+import sys
+from dataclasses import replace
+from pathlib import Path
+from benchmarks.convergence.tasks import TASKS
+from benchmarks.end_to_end.baselines import times, whole_run
+from benchmarks.end_to_end.baselines.settings import FAST_TASK, NETWORKS, Setting
+from benchmarks.step_time.steps.timing import SCALE
+from benchmarks.support.gpt2 import gpt2_layers
+from benchmarks.support.results import Results
+times.TIMED_SECONDS = 0.1
+assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
+assert times.time_spec("four_bits", NETWORKS[0].cluster, gpt2_layers(SCALE), SCALE, micro_batches=2) > 0
+task = replace(TASKS[FAST_TASK], steps=16)
+whole_run.RESULTS = results = Results(Path(sys.argv[1]))
+whole_run.check(NETWORKS[1], task, replace(task, steps=24))
+assert [results.one(part=part)["steps"] for part in ("hosts", "alone")] == [16, 24]
+assert results.one(part="estimate")["step"] > 0
+"""
+    subprocess.run([sys.executable, "-c", script, tmp_path / "whole_run.jsonl"], cwd=ROOT, check=True)
